@@ -128,6 +128,38 @@ async fn every_api_charges_the_customer_of_a_key_in_all_regions() {
 }
 
 #[tokio::test]
+async fn an_imported_customer_has_its_contract_and_its_tier_before_its_first_request() {
+    let policies = POLICIES
+        .replace(r#""400d" }]"#, r#""400d" }, { name = "rate", quota = 6, window = "1m" }]"#)
+        .replace("tier.pro.quota.quota = 100", "tier.pro.quota = { quota = 100, rate = 60 }");
+    let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).prepare().await;
+    cluster.site().write("customers.csv", ROWS);
+    cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+    cluster.start_all().await;
+    let node = cluster.node("eu-0");
+    let import = async |contract: &str| {
+        let rows =
+            format!("customer,tier,quota.quota,used\nglobex,pro,,7\ninitech,pro,{contract},900\n");
+        let file = cluster.site().write("usage.csv", &rows);
+        command(node, &format!("import --policy plan --limit quota {}", file.display())).await
+    };
+
+    let refused = format!("{:?}", import("5k").await);
+    assert!(refused.contains("line 3") && refused.contains("whole number"), "{refused}");
+    let imported = import("5000").await;
+    assert!(imported.status.success(), "{imported:?}");
+
+    let export = command(node, "export --policy plan --limit quota").await.stdout;
+    let rows = serde_json::Deserializer::from_slice(&export).into_iter::<Value>();
+    let quotas: Value =
+        rows.flatten().map(|row| (row["used"].to_string(), row["quota"].clone())).collect();
+    assert_eq!(quotas, json!({ "7": 100, "900": 5_000 }));
+    let usage = String::from_utf8(command(node, "usage initech").await.stdout).unwrap();
+    assert!(usage.contains("quota: 900 of 5000 ") && usage.contains("rate: 0 of 60 "), "{usage}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_tier_decides_who_passes_during_an_outage() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(1).prepare().await;
     cluster.site().write("customers.csv", ROWS);

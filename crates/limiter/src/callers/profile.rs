@@ -100,9 +100,10 @@ impl Profile {
             };
 
             let quota = entry.applied.map(|applied| applied.quota);
-            // A contract may happen to equal the default, and still outranks the tier.
-            let is_custom = stored != quota
-                && (stored != Some(limit.quota) || explained.policy.may_lack_row(&attributes));
+            // A contract may happen to equal the default, and still outranks the tier. But an import describes only one
+            // limit, and leaves the others at their defaults.
+            let may_be_contract = explained.policy.may_lack_row(&attributes) && !self.is_imported();
+            let is_custom = stored != quota && (stored != Some(limit.quota) || may_be_contract);
             let prefers_stored = is_custom
                 && matches!(entry.source, QuotaSource::Limit | QuotaSource::Tier(_))
                 && (self.is_imported() && explained.tier.is_none()

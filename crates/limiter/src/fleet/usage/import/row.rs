@@ -130,6 +130,8 @@ pub(super) enum RowError {
     OtherLimit { policy: String, limit: String, target: String },
     #[error("`used` must be at most {MAX_QUOTA}")]
     UsageTooLarge,
+    #[error("`{column}` must be a whole number up to {MAX_QUOTA}, `unlimited`, or empty")]
+    InvalidContract { column: String },
     #[error("the limit is regional, so `used` must equal the sum of the regions")]
     SumMismatch,
     #[error("the limit is regional, and there is no region `{region}`: change it to one of {}", known.join(", "))]
@@ -266,8 +268,9 @@ impl Resolver<'_> {
     pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
         let known = self.policy.column_names().chain(["tier"]);
         let given = row.attributes.iter().flatten();
-        let attributes: Vec<_> =
+        let mut attributes: Vec<_> =
             given.map(|(name, value)| (spelled_as(name, known.clone()), &**value)).collect();
+        let contract = self.take_contract(&mut attributes)?;
         self.check_origin(row)?;
         self.check_usage(row)?;
         if row.is_migration() {
@@ -291,7 +294,11 @@ impl Resolver<'_> {
         let labels = self.policy.shown(&attributes).filter(|(_, value)| !value.is_empty());
         let labels: Vec<_> =
             labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let quota = self.quota(row, &attributes);
+        let quota = match contract {
+            Some(CallerQuota::Units(units)) => Some(units),
+            Some(CallerQuota::Unlimited) => None,
+            None => self.quota(row, &attributes),
+        };
         Ok(Target {
             row,
             record: CallerWindow {
@@ -306,6 +313,24 @@ impl Resolver<'_> {
             has_ended: window_id < current,
             labels: (!labels.is_empty()).then_some(labels),
         })
+    }
+
+    /// Removes the column `quota.LIMIT`, and returns its quota. The customer directory cannot provide that, since it
+    /// finds rows by API key.
+    fn take_contract(
+        &self,
+        attributes: &mut Vec<(&str, &str)>,
+    ) -> Result<Option<CallerQuota>, RowError> {
+        let column = format!("quota.{}", self.limit.name);
+        let at = attributes.iter().position(|(name, _)| name.eq_ignore_ascii_case(&column));
+        match at.map(|at| attributes.remove(at).1.trim()) {
+            None | Some("") => Ok(None),
+            Some("unlimited") => Ok(Some(CallerQuota::Unlimited)),
+            Some(text) => match text.parse() {
+                Ok(units @ ..=MAX_QUOTA) => Ok(Some(CallerQuota::Units(units))),
+                _ => Err(RowError::InvalidContract { column }),
+            },
+        }
     }
 
     /// Rejects an export from a different limit that still exists. A missing limit may have been renamed to this one.
