@@ -115,7 +115,7 @@ class Auditor:
 
     def read_export(self, node, limit, accounts):
         query = {"policy": self.cluster.policy_name(limit.policy), "limit": limit.name}
-        path = "/v1/export?" + urlencode(query | ({"allow_evictions": "true"} if self.cluster.has_evicted else {}))
+        path = "/v1/export?" + urlencode(query | ({"allow_evictions": "true"} if self.cluster.may_have_lost else {}))
         try:
             status, text = node.call("GET", path, port=ADMIN, timeout=120)
         except ConnectionError:

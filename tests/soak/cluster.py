@@ -269,8 +269,9 @@ class Cluster:
         self.store_timeout = store_timeout
         # Seconds added to the wall clock of every node and Redis server.
         self.clock_offset = clock_offset
-        # After an eviction, exports fail unless they allow it.
         self.has_evicted = False
+        # After a known loss, exports fail unless they allow it. Until one is possible, they must succeed without that.
+        self.may_have_lost = False
         # The output of `tidegate setup`.
         self.files = folder / "cluster"
         self.event_secret = secrets.token_bytes(32)
@@ -303,7 +304,7 @@ class Cluster:
 
     def export(self, policy, *arguments):
         """Exports a policy's usage, and returns the rows."""
-        flags = ["--allow-evictions"] if self.has_evicted else []
+        flags = ["--allow-evictions"] if self.may_have_lost else []
         text = self.admin("export", "--policy", self.policy_name(policy), *arguments, *flags)
         return [json.loads(line) for line in text.splitlines()]
 

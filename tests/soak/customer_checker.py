@@ -323,15 +323,17 @@ class Statement:
             units += max(0, self.customer.quota - spent)
         return units
 
-    def check_rows(self, rows, periods, must_be_final):
+    def check_rows(self, rows, periods):
         """Compares this customer's rows of an export with the requests, in each period and region."""
         for row in rows:
             is_repeated = sum(other["period"] == row["period"] for other in rows) > 1
             has_ended = row["period"] + 1 in self.periods
             if is_repeated or row["period"] not in periods or row["used"] != sum(row["regions"].values()):
                 yield f"has a repeated, unexpected or inconsistent row: {row}"
-            elif row["final"] != has_ended and (row["final"] or must_be_final):
-                yield f"has a row whose `final` should be {has_ended}: {row}"
+            elif row["incomplete"] and not any(map(may_lose_bills, self.faults)):
+                yield f"has an incomplete row, although no fault can have lost usage: {row}"
+            elif row["final"] != (has_ended and not row["incomplete"]):
+                yield f"has a row whose `final` should be {not row['final']}: {row}"
 
         # The sum over both periods catches a request at the boundary that was billed twice, or not at all.
         selections = [{period} for period in periods] + ([set(periods)] if len(periods) > 1 else [])
@@ -354,6 +356,11 @@ def time_outside(faults, begin, end):
         total += max(0, min(fault.begin, end) - begin)
         begin = max(begin, fault.end)
     return total + max(0, end - begin)
+
+
+def may_lose_bills(fault):
+    """Whether a fault can cause a known loss (recipes/who-uses-what.md#known-losses). No routine operation may."""
+    return not fault.planned and fault.effect in (ENDS_NODE, *DATA_LOSSES)
 
 
 def is_store_outage(fault):
@@ -433,12 +440,10 @@ def check_bill(history, name):
     for row in (row for row in rows if row["customer"] not in billed):
         yield Finding(BILLED, "unknown customer", f"the {name} has {row}")
 
-    # No row is final while a node knows of an eviction (recipes/who-uses-what.md).
-    must_be_final = name == "invoice" or not any(fault.effect == EVICTS for fault in all_faults(history))
     for customer, statement in billed.items():
         # An invoice covers only the period that has ended.
         periods = statement.periods[:-1] if name == "invoice" else statement.periods
-        for text in statement.check_rows([row for row in rows if row["customer"] == customer], periods, must_be_final):
+        for text in statement.check_rows([row for row in rows if row["customer"] == customer], periods):
             yield Finding(BILLED, customer, f"the {name} {text}")
 
 
@@ -447,8 +452,10 @@ def check_finality(history):
     if "invoice" not in history.bills or "final export" not in history.bills:
         return
 
+    # A later eviction marks every earlier row as incomplete.
+    later_rows = [later | {"final": True, "incomplete": False} for later in history.bills["final export"].rows]
     for row in history.bills["invoice"].rows:
-        if row not in [later | {"final": True} for later in history.bills["final export"].rows]:
+        if row["final"] and row not in later_rows:
             yield Finding(BILLED, str(row["customer"]), f"the final export no longer has the invoiced row {row}")
 
 

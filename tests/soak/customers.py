@@ -216,7 +216,8 @@ class Customers:
             self.history.add(Note("invoice failed", {"error": str(error)}, time.monotonic()))
             return
 
-        is_final = rows and all(row["final"] for row in rows)
+        # An incomplete row never becomes final.
+        is_final = rows and all(row["final"] or row["incomplete"] for row in rows)
         self.history.add(Bill("invoice" if is_final else "draft invoice", rows))
 
     def finish(self, convergence):
@@ -248,7 +249,7 @@ class Customers:
                 customer = (row["labels"] or {}).get(key)
                 period = int(datetime.fromisoformat(row["window_start"]) >= self.calendar.new_month)
                 usage = {field: row[field] for field in ("used", "regions", "final")}
-                rows.append({"customer": customer, "period": period, **usage})
+                rows.append({"customer": customer, "period": period, "incomplete": "incomplete" in row, **usage})
         return rows
 
 

@@ -184,6 +184,8 @@ class Injection:
         """Ends these nodes at once, and starts them again."""
         nodes = [node for node in nodes if node is not self.spared]
         self.record.effect = ENDS_NODE
+        # Another deck may have struck their store.
+        self.cluster.may_have_lost = True
         self.record.regions = sorted({*self.record.regions, *(node.region for node in nodes)})
         self.record.detail += "".join(f"{node.name} " for node in nodes)
         with ThreadPoolExecutor() as pool:
@@ -240,6 +242,7 @@ class Injection:
         if any(fault.effect in (LOSES_STORE, EVICTS) for fault in self.history.faults[self.round]):
             raise Postponed
         self.record.effect = effect
+        self.cluster.may_have_lost = True
         return self.strike_primary(region)
 
     @fault("stores")

@@ -94,6 +94,7 @@ class Hosts:
     def recording(self, name, regions=(), effect=None, **fields):
         """Adds the enclosed work to the history, even if it fails."""
         record = Fault(self.round, name, list(regions), effect, begin=time.monotonic(), planned=True, **fields)
+        self.cluster.may_have_lost |= effect == LOSES_STORE
         try:
             yield
         finally:
@@ -154,7 +155,7 @@ class Operator:
 
     def backup(self):
         blocks = self.commands("Back up", **{name: self.cluster.policy_name(name) for name in ("plan", "prepaid")})
-        if self.cluster.has_evicted:
+        if self.cluster.may_have_lost:
             blocks = [block.replace("admin export", "admin export --allow-evictions") for block in blocks]
         with self.hosts.recording("backup"):
             self.shell.run(*blocks)

@@ -39,7 +39,8 @@ def fault(effect, begin, end, region="eu", **fields):
 
 
 def row(used, period=0, **fields):
-    return {"customer": "acme", "period": period, "used": used, "regions": {"eu": used}, "final": not period} | fields
+    state = {"final": not period, "incomplete": False}
+    return {"customer": "acme", "period": period, "used": used, "regions": {"eu": used}} | state | fields
 
 
 def violations(*entries, rows=None, quota=1_000, is_strict=True):
@@ -294,9 +295,13 @@ class Exports(unittest.TestCase):
         for rows in ([], [row(1), row(0)], [row(1, final=False)], [row(1), row(1, customer=None)]):
             self.assertEqual(violations(rows=rows), {BILLED})
 
-    def test_only_an_eviction_excuses_a_row_that_is_not_final(self):
-        self.assertFalse(violations(fault(EVICTS, 10, 20), rows=[row(1, final=False)]))
-        self.assertEqual(violations(fault(LOSES_STORE, 10, 20), rows=[row(1, final=False)]), {BILLED})
+    def test_only_a_known_loss_excuses_a_row_that_is_not_final(self):
+        incomplete = [row(1, final=False, incomplete=True)]
+        self.assertFalse(violations(fault(EVICTS, 10, 20), rows=incomplete))
+        self.assertEqual(violations(fault(EVICTS, 10, 20), rows=[row(1, final=False)]), {BILLED})
+        self.assertEqual(violations(fault(EVICTS, 10, 20), rows=[row(1, incomplete=True)]), {BILLED})
+        for harmless in (fault(RESTARTS_STORE, 10, 20), fault(LOSES_STORE, 10, 20, planned=True)):
+            self.assertEqual(violations(harmless, rows=incomplete), {BILLED})
 
     def test_invoice_is_checked_too(self):
         self.assertEqual(violations(Bill("invoice", [row(2)])), {BILLED})
