@@ -12,7 +12,7 @@ permissions:
 
 env:
   # The compiler that tests and builds a release. It overrides rust-toolchain.toml, which follows stable.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   check:
@@ -140,7 +140,7 @@ jobs:
       # Trusted publishing needs npm 11.5.1 or later.
       - uses: actions/setup-node@v6
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - uses: actions/download-artifact@v8
         with:

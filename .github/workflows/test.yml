@@ -36,7 +36,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
@@ -54,8 +54,6 @@ jobs:
           key: ${{ inputs.job || 'test' }}
       - if: inputs.job == 'features'
         run: rustup target add wasm32-unknown-unknown
-      - if: inputs.job == 'fuzz'
-        run: rustup toolchain install nightly --profile minimal
       - if: "!inputs.job"
         run: .ci/run
       - if: inputs.job

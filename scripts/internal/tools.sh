@@ -137,16 +137,12 @@ provide() {
         python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 10))'
         ;;
     node)
-        missing="install Node.js 20 or later, with npm"
-        found npm && node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)'
+        missing="install Node.js 26 or later, with npm"
+        found npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'
         ;;
     wasm32)
         missing="run: rustup target add wasm32-unknown-unknown"
         [[ -d "$(rustc --print sysroot)/lib/rustlib/wasm32-unknown-unknown" ]]
-        ;;
-    nightly)
-        missing="run: rustup toolchain install nightly --profile minimal"
-        rustup toolchain list | grep '^nightly'
         ;;
     root)
         missing="run this as root, for network namespaces"

@@ -4,6 +4,9 @@
 //! and wait for results with [`eventually`]. Processes are killed when their test ends, and node logs are printed if it
 //! fails.
 
+// Cargo.toml lists these only for their features.
+use {proptest as _, tidegate_node as _};
+
 pub mod binary;
 pub mod callers;
 pub mod child;

@@ -2,7 +2,6 @@
 //! resets.
 //!
 //! `CHECKS_PER_SECOND` sets the load. Run with `--no-capture` to print how long each change took to apply.
-#![expect(clippy::print_stdout, reason = "the times are for people who measure")]
 
 use std::{env, fs, iter::repeat};
 

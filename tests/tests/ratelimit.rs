@@ -1,7 +1,5 @@
 //! The `ratelimit` compatibility mode: environment variables, xDS and multiple regions.
 
-#![expect(clippy::unwrap_used, reason = "in a helper of tests, a panic is the failure")]
-
 use std::{convert::Infallible, fs, sync::Arc};
 
 use hyper::{Method, Uri, body::Incoming, client, server, service::service_fn};

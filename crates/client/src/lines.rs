@@ -30,7 +30,7 @@ pub(crate) struct ResponseLine {
 
 impl FromHttp for ResponseLines {
     fn read(response: &hyper::Response<Bytes>) -> Option<Self> {
-        let all = Some(response.body()).filter(|_| response.status() == StatusCode::OK)?;
+        let all = (response.status() == StatusCode::OK).then(|| response.body())?;
         let read_line = |line: &[u8]| {
             let (head, body) = line.split_at(memrchr(b'\t', line)? + 1);
             let (status, headers) = head.split_at_checked(3)?;

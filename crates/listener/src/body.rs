@@ -219,7 +219,7 @@ impl CapacityShare<'_> {
     fn grow(&mut self, more: usize) -> bool {
         let max = self.room.max;
         let sum = |taken: usize| taken.checked_add(more).filter(|sum| *sum <= max);
-        let has_capacity = self.room.taken.fetch_update(Relaxed, Relaxed, sum).is_ok();
+        let has_capacity = self.room.taken.try_update(Relaxed, Relaxed, sum).is_ok();
         self.amount += if has_capacity { more } else { 0 };
         has_capacity
     }

@@ -308,7 +308,7 @@ impl MemoryStore {
     /// Removes expired records, for as long as it is polled.
     pub(super) async fn keep_sweeping(&self) {
         let mut kept_before = 0;
-        for round in 0.. {
+        for round in 0..usize::MAX {
             self.catalog.sweep(CallerSlice::new(round));
             let mut kept = 0;
             let mut dropped = 0;

@@ -37,7 +37,7 @@ impl<R: BufRead> CsvReader<R> {
         let is_row = |line: &&[u8]| !line.trim_ascii().is_empty();
         let first = head.split(|byte| is_line_break(*byte)).find(is_row).unwrap_or_default();
         // The last one wins a tie.
-        let delimiter = [b'\t', b';', b',']
+        let delimiter = (*b"\t;,")
             .into_iter()
             .max_by_key(|delimiter| first.split(|byte| byte == delimiter).count())
             .unwrap_or(b',');

@@ -2,8 +2,6 @@
 //!
 //! The largest models are ignored by default. `./scripts/job slow-simulations` runs them.
 
-#![expect(clippy::print_stdout, reason = "the models report how many states they explored")]
-
 use std::{fmt::Debug, hash::Hash};
 
 use stateright::{Checker, Expectation, HasDiscoveries, Model};

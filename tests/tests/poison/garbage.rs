@@ -55,8 +55,8 @@ impl Fixture {
         }
         // Only the commands for the key's type have an effect.
         let fields = run(redis, &[b"HGETALL", &key]).await;
-        for pair in fields.chunks_exact(2) {
-            run(redis, &[b"HSET", &key, &pair[0], &damage(rng, pair[1].clone())]).await;
+        for [field, value] in fields.as_chunks().0 {
+            run(redis, &[b"HSET", &key, field, &damage(rng, value.clone())]).await;
         }
         if let Ok(Some(value)) = redis.command::<Option<Vec<u8>>>(&["GET".as_bytes(), &key]).await {
             run(redis, &[b"SET", &key, &rng.damage(value)]).await;

@@ -2,7 +2,6 @@
 //!
 //! Each test runs two connected regions, `eu` on Redis and `us` in memory. Debug builds panic on overflow and on broken
 //! invariants. `POISON_SEED` selects the seed, and `POISON_RUNS` repeats each test with consecutive seeds.
-#![expect(clippy::print_stdout, reason = "a failed test shows its seed and its input")]
 
 use std::{collections::BTreeMap, env, fs, ops::Range};
 

@@ -55,7 +55,7 @@ async fn an_export_deletes_expired_names() {
     let annotation = |(caller, seconds)| Annotation {
         key: s.key(caller),
         ttl: Micros::from_secs(seconds),
-        bytes: [b'n'].into(),
+        bytes: (*b"n").into(),
         replaces: Vec::new(),
         is_optional: false,
     };

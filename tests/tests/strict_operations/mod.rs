@@ -6,8 +6,6 @@
 //! By default the tests suit a debug build on a busy machine. `STRICT_CALLERS=10000` turns them into a measurement, with
 //! default timeouts, exact deadlines and every variant of each event. `scripts/bench scale strict` runs that.
 
-#![expect(clippy::print_stdout, reason = "the tests print their measurements")]
-
 mod deployment;
 mod events;
 mod workload;

@@ -154,7 +154,7 @@ impl RedisStore {
         // Each shard has its own loop, so that a failed server holds up no other. The probes report its errors.
         let tidy = async |shard| {
             let (mut protected, mut protected_in) = (Arc::default(), 0);
-            for round in 1_u64.. {
+            for round in 1..u64::MAX {
                 time::sleep(TIDY_INTERVAL).await;
                 self.follow_evictions(shard).await;
                 let wanted = self.protected.all();

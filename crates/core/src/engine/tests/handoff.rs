@@ -1,7 +1,5 @@
 //! Handoff of pending writes between the nodes of a region.
 
-use rand::RngExt as _;
-
 use super::*;
 use crate::engine::{PendingUsage, PendingWrite};
 

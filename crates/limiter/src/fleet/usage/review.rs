@@ -68,7 +68,7 @@ impl Fleet {
     pub(crate) async fn keep_reviewing(&self) {
         let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(MIN_PAUSE));
         // Start at a random slice, since a node may not live long enough to finish a scan.
-        for round in usize::from(rand::random::<u8>()).. {
+        for round in usize::from(rand::random::<u8>())..usize::MAX {
             ticks.tick().await;
             let policies = self.limiter().policies();
             let slice = CallerSlice::new(round);

@@ -115,7 +115,9 @@ async fn advertises_http2_limits() {
     let mut settings = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
     client.read_exact(&mut settings).await.unwrap();
     let reported: std::collections::BTreeMap<u16, u32> = settings
-        .chunks_exact(6)
+        .as_chunks::<6>()
+        .0
+        .iter()
         .map(|s| (u16::from_be_bytes([s[0], s[1]]), u32::from_be_bytes([s[2], s[3], s[4], s[5]])))
         .collect();
     for (setting, value) in [
