@@ -39,6 +39,8 @@ export class Connection {
   constructor(private readonly endpoint: Endpoint) {
     this.#http = new HttpClient(endpoint.origin, {
       connect: (_options, callback) => this.connect(callback),
+      // A late response relies on half-closing a socket that carries only its request.
+      allowH2: false,
       // undici's timeouts would blame the node for a blocked event loop.
       headersTimeout: 0,
       bodyTimeout: 0,
@@ -67,8 +69,8 @@ export class Connection {
       const closeSoon = () => afterPoll(() => this.close());
 
       this.#http.dispatch(request, {
-        // Despite its name, undici calls this for every request, immediately before writing it.
-        onConnect: () => {
+        // undici calls this once it has a socket, immediately before writing the request.
+        onRequestStart: () => {
           sent = true;
           this.socketWasUsed = true;
           // undici references the socket again for its next request.
@@ -83,25 +85,24 @@ export class Connection {
             cancelTimeout = startTimeout(LINGER_MS, () => this.close());
           });
         },
-        onHeaders(statusCode, fields) {
+        onResponseStart(_controller, statusCode, fields) {
           status = statusCode;
-          for (let index = 0; index < fields.length; index += 2) {
-            headers[fields[index]!.toString("latin1").toLowerCase()] = fields[index + 1]!.toString("latin1");
+          for (const [field, value] of Object.entries(fields)) {
+            // If a header is repeated, the last value applies.
+            headers[field] = Array.isArray(value) ? value.at(-1)! : value!;
           }
-          return true;
         },
-        onData(chunk) {
+        onResponseData(_controller, chunk) {
           chunks.push(chunk);
-          return true;
         },
-        onComplete: () => {
+        onResponseEnd: () => {
           cancelTimeout();
           const response = { status, headers, body: Buffer.concat(chunks).toString() };
           if (!timedOut) return resolve(response);
           closeSoon();
           onLate?.(response);
         },
-        onError: (cause) => {
+        onResponseError: (_controller, cause) => {
           cancelTimeout();
           closeSoon();
           reject(classify(name, cause, sent));
@@ -124,7 +125,7 @@ export class Connection {
     const onConnected = () => {
       connecting = false;
       cancelTimeout();
-      // undici would wait forever on a socket that closes while it is still loading its parser.
+      // If a socket closes before its first request is written, undici would reconnect without limit.
       this.socketWasUsed = false;
       socket.once("close", () => this.socketWasUsed || this.close(new Error("the connection was closed")));
       this.socket = socket;

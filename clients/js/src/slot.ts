@@ -56,7 +56,7 @@ export class Slot {
     for (const method of ["end", "destroy"] as const) {
       const original = outgoing[method];
       outgoing[method] = (...args: unknown[]) => {
-        // Recent versions of Node.js destroy the pipelined responses of a closed connection, whose handlers still run.
+        // Node.js destroys the pipelined responses of a closed connection, whose handlers still run.
         const isAbort = socket.destroyed && !this.isClosed && (args[0] as { code?: string })?.code === "ECONNRESET";
         if (!isAbort) this.seemsDone = true;
         this.update();

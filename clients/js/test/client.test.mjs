@@ -286,6 +286,12 @@ test("a server that does not speak HTTP is a connection failure", async (t) => {
   }
 });
 
+test("the last value of a repeated response header applies", async (t) => {
+  const node = await fakeNode(t, (response) => admit(response.setHeader("X-RateLimit-Limit", ["1", "2"])));
+  const { headers } = await connect(node.url).check({ attributes: {} });
+  assert.equal(headers["x-ratelimit-limit"], "2");
+});
+
 test("the token is sent but never logged, and only a node can reject it", async (t) => {
   const unauthorized = (type) => (response) => response.writeHead(401, { "content-type": type }).end('{"detail":"no"}');
   const node = await fakeNode(t, unauthorized("application/problem+json"));

@@ -40,7 +40,10 @@ for (const format of ["cjs", "esm"]) {
 for (const [name, setup] of Object.entries({
   "node:test's fake timers": 'require("node:test").mock.timers.enable()',
   "the fake timers of Jest and Vitest": 'require("@sinonjs/fake-timers").install({ toNotFake: ["nextTick"] })',
-  nock: 'require("nock").disableNetConnect()',
+  "nock, if its address is allowed": `
+    const nock = require("nock").default;
+    nock.disableNetConnect();
+    nock.enableNetConnect("127.0.0.1")`,
   "a mocked global dispatcher": `
     const { MockAgent, setGlobalDispatcher } = require("undici");
     const agent = new MockAgent();
@@ -53,6 +56,13 @@ for (const [name, setup] of Object.entries({
     assert.equal(await run(process.execPath, "-e", `${setup}; ${REQUIRE} ${checks(url)}`), EXPECTED);
   });
 }
+
+test("nock blocks checks unless the node's address is allowed", async (t) => {
+  const { url, requests } = await fakeNode(t);
+  const script = `require("nock").default.disableNetConnect(); ${REQUIRE} ${checks(url)}`;
+  assert.equal(await run(process.execPath, "-e", script), "unavailable unavailable unavailable");
+  assert.equal(requests.length, 0);
+});
 
 test("does not load undici's main module, which Bun replaces and which takes over `fetch`", async () => {
   assert.equal(await run(process.execPath, "-p", `${REQUIRE} require.resolve("undici") in require.cache`), "false");
