@@ -128,6 +128,7 @@ class Prober:
         store = SingleStore(cluster, HOST_REGION, RETIRED_REGION)
         node = self.start_region(store)
         require("the region is added", lambda: cluster.admin("cluster", "regions", "--add", RETIRED_REGION))
+        require(f"{node.name} is ready", lambda: node.readiness()["ready"])
 
         # The region has a share only in windows that start after the change has taken effect.
         time.sleep(3)
@@ -152,14 +153,13 @@ class Prober:
         run(cluster.program, "certs", "region", "--ca", cluster.files / "ca", "--region", RETIRED_REGION, "--out", files)
         (files / "redis-url").write_text(store.url)
         config = files / "node.toml"
-        replacements = {"^region = .*": f'region = "{RETIRED_REGION}"', "^regions = {": rf"\g<0> {RETIRED_REGION} = 1,"}
+        replacements = {"^region = .*": f'region = "{RETIRED_REGION}"', f"^{HOST_REGION} = 1": rf"\g<0>\n{RETIRED_REGION} = 1"}
         config.write_text(substitute(config.read_text(), replacements))
 
         node = Node(cluster, f"{RETIRED_REGION}-0", HOST_REGION)
         node.region = RETIRED_REGION
         node.install(files)
         node.start()
-        require(f"{node.name} is ready", lambda: node.readiness()["ready"])
         return node
 
     def finish(self):
