@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 import customer_checker
-from cluster import holds_within
+from cluster import holds_within, require
 from frontend import Frontend, recipe_block, substitute
 from history import GATEWAY, MIDDLEWARE, REGIONS, Bill, Customer, Downtime, Incident, LoggedUncertainty, Note, Request
 from network import number_of
@@ -132,6 +132,7 @@ class Customers:
             self.threads.append(self.spawn(self.use_api_during_operations, region))
         for name, plan in SUBSCRIPTIONS.items():
             self.threads += [self.spawn(self.use_api, name, region) for region in plan.regions]
+        require("the trial is used up", lambda: any(each.status == 429 for each in self.history.requests["trial"]))
 
     def spawn(self, task, *arguments):
         def run():
@@ -175,7 +176,7 @@ class Customers:
         request.degraded = check.get("degraded", False)
         request.retried = check.get("retried", False)
         request.node = self.frontends[region].node_names.get(check.get("node"))
-        request.unchecked = list(bypassed_layers(name, response))
+        request.unchecked = list(bypassed_layers(name, request, response))
         self.history.add(request)
 
     def monitor(self, node):
@@ -253,7 +254,7 @@ class Customers:
         return rows
 
 
-def bypassed_layers(name, response):
+def bypassed_layers(name, request, response):
     """Yields the layers that passed a request on without a node's decision."""
     is_served = response.status == 200
     limits = response.getheader("RateLimit", "")
@@ -265,6 +266,7 @@ def bypassed_layers(name, response):
     # None of nginx's limits applies to the API, so only the status of its last attempt shows the check.
     if response.getheader("Soak-Check") and not response.getheader("Soak-Gateway", "").endswith("200"):
         yield GATEWAY
-    # The header omits a quota that the tier may exceed.
-    if is_served and '"monthly"' not in limits and '"rate"' not in limits:
+    # The header omits a quota that the tier may exceed. A retry that was already charged has no header at all.
+    is_repeat = request.retried and request.node is not None and not limits
+    if is_served and not is_repeat and '"monthly"' not in limits and '"rate"' not in limits:
         yield MIDDLEWARE
