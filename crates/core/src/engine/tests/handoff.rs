@@ -151,6 +151,24 @@ fn a_checkpoint_is_uncertain_once_the_store_may_have_forgotten_it() {
 }
 
 #[test]
+fn a_stop_that_interrupts_a_retry_leaves_the_whole_retention() {
+    let mut world = World::of(&global(100, "eventual", "window = '400d'"), &[EU]);
+    world.run(1_000);
+    admit_without_store(&world, 5);
+    world.run_with(2_000, |_| Fate::Failed(StoreFailure::Rejected));
+    world.run_with(2_000, |_| Fate::Failed(StoreFailure::Timeout));
+
+    let writes = stop_and_restart(&mut world, 0);
+    assert!(writes.iter().flat_map(PendingWrite::usage).map(|usage| usage.in_doubt).eq([true]));
+    world.now += Micros::from_secs(23 * 3_600);
+    world.run(2_000);
+    adopt(&world, 0, &writes);
+    world.run(2_000);
+
+    assert_eq!((world.used(0, "k"), world.nodes[0].take_uncertain_units()), (5, 0));
+}
+
+#[test]
 fn a_crash_loses_only_what_was_admitted_after_the_last_checkpoint() {
     let callers = ["a", "b", "c", "d"];
     for seed in 0..60 {

@@ -5,7 +5,7 @@ use core::mem;
 
 use bincode::{Decode, Encode};
 
-use super::{MAX_OPERATIONS, SumBatch, WriteBack, retention_of};
+use super::{MAX_OPERATIONS, SumBatch, WriteBack};
 use crate::{
     check::MAX_CALL_LIMITS,
     engine::PendingUsage,
@@ -88,11 +88,7 @@ impl HandoffBatch {
         if batch.stored.is_some() || batch.unwritten.iter().all(|sum| sum.units == 0) {
             return None;
         }
-        // If an earlier attempt has succeeded, its key expires when that attempt said.
-        if batch.retry_until.is_none() {
-            let retention = retention_of(batch.unwritten.iter().map(|sum| sum.spec.window));
-            batch.idempotency.ttl = batch.idempotency.ttl.max(retention);
-        }
+        batch.prolong();
 
         let time_left = batch.retry_until.map_or(batch.idempotency.ttl, |until| until.since(now));
         Some(Self {

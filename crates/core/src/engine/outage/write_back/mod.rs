@@ -105,6 +105,15 @@ impl SumBatch {
         self.retry_until.get_or_insert(sent_at + self.idempotency.ttl);
     }
 
+    /// Has the store remember it for as long as another process may repeat it. If an earlier attempt may have
+    /// succeeded, its key expires when that attempt said.
+    fn prolong(&mut self) {
+        if self.retry_until.is_none() {
+            let retention = retention_of(self.unwritten.iter().map(|sum| sum.spec.window));
+            self.idempotency.ttl = self.idempotency.ttl.max(retention);
+        }
+    }
+
     /// Makes a batch of each sum. Their keys are derived, so that all nodes with a copy of this batch agree on them.
     fn split(&self) -> impl Iterator<Item = Self> {
         let Idempotency { id: RequestId([low, high]), fingerprint, nonce, ttl, .. } =
@@ -511,6 +520,9 @@ impl<L: LockFamily> WriteBack<L> {
         let is_unanswered = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if is_unanswered {
             batch.mark_in_doubt(time.sent_at);
+        } else if result.is_err() {
+            // The outage may outlast this process, whose stop leaves the attempt in flight in doubt.
+            batch.prolong();
         }
 
         let next = batch.next_after(result);
