@@ -124,7 +124,7 @@ class Containers:
         return wait_until(f"{name} is ready", condition, seconds, interval=0.1, details=lambda: self.log(name))
 
     def get(self, name, url, query=""):
-        """Fetches a URL from within a container's network. Returns an empty string on failure."""
+        """Fetches a URL from within a container's network. Returns the body of any response, or an empty string."""
         curl = ["curl", "--silent", "--max-time", "2", "--get", "--data-urlencode", query, url]
         return subprocess.run(self.beside(name, *curl), text=True, stdout=subprocess.PIPE).stdout
 

@@ -41,7 +41,7 @@ class Image(unittest.TestCase):
 
             containers.plug_in("node")
             start("node", node.command)
-            containers.wait_until(lambda: containers.get("node", "localhost:9090/readyz"), "node")
+            containers.wait_until(lambda: '"ready":true' in containers.get("node", "localhost:9090/readyz"), "node")
 
             # Another container finds it by its name.
             check = start("client", ["check", "--url", "http://node:8080", "api_key=k"])
@@ -108,7 +108,7 @@ class Image(unittest.TestCase):
                 },
             )
             address = containers.addresses["limiter"]
-            containers.wait_until(lambda: containers.get("redis", f"{address}:8080/healthcheck"), "limiter")
+            containers.wait_until(lambda: containers.get("redis", f"{address}:8080/healthcheck") == "OK", "limiter")
             self.assertIn("edge.user", containers.get("redis", f"{address}:6070/rlconfig"))
             self.assertIn("ratelimit_service_", containers.get("redis", f"{address}:9090/metrics"))
 
