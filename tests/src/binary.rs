@@ -32,12 +32,12 @@ pub fn tidegate() -> &'static Path {
             return path.into();
         }
 
-        // target/<profile>/deps/<this test>, or target/<profile>/examples/<this example>
+        // target/<profile>/build/…/<this test>, or target/<profile>/examples/<this example>
         let this = env::current_exe().expect("the system reports the executable");
         let directory = this
             .ancestors()
             .find(|directory| {
-                directory.file_name().is_some_and(|name| name == "deps" || name == "examples")
+                directory.file_name().is_some_and(|name| name == "build" || name == "examples")
             })
             .and_then(Path::parent)
             .expect("cargo puts them there");
