@@ -330,7 +330,7 @@ class Statement:
             has_ended = row["period"] + 1 in self.periods
             if is_repeated or row["period"] not in periods or row["used"] != sum(row["regions"].values()):
                 yield f"has a repeated, unexpected or inconsistent row: {row}"
-            elif row["incomplete"] and not any(map(may_lose_bills, self.faults)):
+            elif row["incomplete"] and not any(map(may_lose_bills, self.history.faults.values())):
                 yield f"has an incomplete row, although no fault can have lost usage: {row}"
             elif row["final"] != (has_ended and not row["incomplete"]):
                 yield f"has a row whose `final` should be {not row['final']}: {row}"
@@ -358,9 +358,15 @@ def time_outside(faults, begin, end):
     return total + max(0, end - begin)
 
 
-def may_lose_bills(fault):
-    """Whether a fault can cause a known loss (recipes/who-uses-what.md#known-losses). No routine operation may."""
-    return not fault.planned and fault.effect in (ENDS_NODE, *DATA_LOSSES)
+def may_lose_bills(faults):
+    """Whether a round can cause a known loss (recipes/who-uses-what.md#known-losses). No routine operation may."""
+    unplanned = [fault for fault in faults if not fault.planned]
+    without_store = {region for fault in unplanned if is_store_outage(fault) for region in fault.regions}
+    # A crash while Redis works loses nothing.
+    return any(
+        fault.effect in DATA_LOSSES or (fault.effect == ENDS_NODE and without_store.intersection(fault.regions))
+        for fault in unplanned
+    )
 
 
 def is_store_outage(fault):

@@ -303,6 +303,13 @@ class Exports(unittest.TestCase):
         for harmless in (fault(RESTARTS_STORE, 10, 20), fault(LOSES_STORE, 10, 20, planned=True)):
             self.assertEqual(violations(harmless, rows=incomplete), {BILLED})
 
+    def test_a_crash_excuses_an_incomplete_row_only_with_an_outage_of_its_store(self):
+        incomplete = [row(1, final=False, incomplete=True)]
+        crash = fault(ENDS_NODE, 12, 13)
+        self.assertFalse(violations(crash, fault(RESTARTS_STORE, 10, 20), rows=incomplete))
+        self.assertEqual(violations(crash, rows=incomplete), {BILLED})
+        self.assertEqual(violations(crash, fault(RESTARTS_STORE, 10, 20, region="us"), rows=incomplete), {BILLED})
+
     def test_invoice_is_checked_too(self):
         self.assertEqual(violations(Bill("invoice", [row(2)])), {BILLED})
 
