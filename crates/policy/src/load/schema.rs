@@ -117,7 +117,7 @@ const fn describe_algorithm(algorithm: AlgorithmKind) -> &'static str {
 const fn describe_consistency(consistency: crate::Consistency) -> &'static str {
     match consistency {
         crate::Consistency::Eventual => {
-            "Over-admission is typically under 1%, and at worst whatever other regions admit before their counts replicate. Near the limit, requests within the quota may briefly be denied."
+            "Over-admission is small under steady traffic, and at worst whatever other regions admit before their counts replicate. Near the limit, requests within the quota may briefly be denied."
         }
         crate::Consistency::Strict => {
             "The quota is never exceeded unless Redis loses writes, since each region spends only its own share. Requests may be denied while other regions hold the remaining units."
