@@ -56,6 +56,12 @@ async fn wait_for_quota(node: &NodeClient, api_key: &str, quota: u64) {
     .await;
 }
 
+async fn quotas_by_usage(node: &NodeClient) -> Value {
+    let export = command(node, "export --policy plan --limit quota").await.stdout;
+    let rows = serde_json::Deserializer::from_slice(&export).into_iter::<Value>();
+    rows.flatten().map(|row| (row["used"].to_string(), row["quota"].clone())).collect()
+}
+
 async fn wait_for_problem(node: &NodeClient, kind: &str, text: &str) {
     eventually(SOON, text, async || {
         let (_, ready) = node.readyz().await?;
@@ -149,14 +155,43 @@ async fn an_imported_customer_has_its_contract_and_its_tier_before_its_first_req
     let imported = import("5000").await;
     assert!(imported.status.success(), "{imported:?}");
 
-    let export = command(node, "export --policy plan --limit quota").await.stdout;
-    let rows = serde_json::Deserializer::from_slice(&export).into_iter::<Value>();
-    let quotas: Value =
-        rows.flatten().map(|row| (row["used"].to_string(), row["quota"].clone())).collect();
-    assert_eq!(quotas, json!({ "7": 100, "900": 5_000 }));
+    assert_eq!(quotas_by_usage(node).await, json!({ "7": 100, "900": 5_000 }));
     let usage = String::from_utf8(command(node, "usage initech").await.stdout).unwrap();
     assert!(usage.contains("quota: 900 of 5000 ") && usage.contains("rate: 0 of 60 "), "{usage}");
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_restored_export_keeps_contracts() {
+    let start = async || {
+        let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(1).prepare().await;
+        cluster.site().write("customers.csv", ROWS);
+        cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+        cluster.start_all().await;
+        cluster
+    };
+    let (old, new) = (start().await, start().await);
+    for (api_key, cost) in [("secret-3", 7), ("secret-4", 900)] {
+        assert!(old.node("eu-0").check(&key(api_key), cost).await.allowed);
+    }
+    let quotas = json!({ "7": 100, "900": 5_000 });
+    eventually(SOON, "the labels are stored", async || {
+        let found = quotas_by_usage(old.node("eu-0")).await;
+        ensure(found == quotas, || found.to_string())
+    })
+    .await;
+
+    for name in ["usage.json", "usage.csv"] {
+        let file = old.site().write(name, "");
+        let export = format!("export --policy plan --limit quota --out {}", file.display());
+        assert!(command(old.node("eu-0"), &export).await.status.success());
+        let imported = command(new.node("eu-0"), &format!("import {}", file.display())).await;
+
+        assert!(imported.status.success(), "{imported:?}");
+        assert_eq!(quotas_by_usage(new.node("eu-0")).await, quotas, "{name}");
+    }
+    old.stop().await;
+    new.stop().await;
 }
 
 #[tokio::test]

@@ -546,11 +546,13 @@ impl Resolver<'_> {
         Ok((window, id))
     }
 
-    /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels.
+    /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels, and the
+    /// customer directory's contracts, which outrank a tier.
     fn quota(&self, row: &ImportRow, attributes: &Attributes<'_>) -> Option<u64> {
         let mut applying = self.policy.limits_for(attributes);
         let index = applying.find(|index| self.policy.limit(*index).id == self.limit.id)?;
-        match row.quota.filter(|_| !self.policy.is_adjusted(index)) {
+        let may_be_custom = !self.policy.is_adjusted(index) || self.policy.may_lack_row(attributes);
+        match row.quota.filter(|_| may_be_custom) {
             Some(CallerQuota::Unlimited) => None,
             Some(CallerQuota::Units(units)) => Some(units.min(MAX_QUOTA)),
             None => Some(self.policy.limit(index).quota),
