@@ -162,15 +162,15 @@ async fn an_imported_customer_has_its_contract_and_its_tier_before_its_first_req
 }
 
 #[tokio::test]
-async fn a_restored_export_keeps_contracts() {
-    let start = async || {
+async fn a_restored_export_keeps_contracts_with_or_without_the_directory() {
+    let start = async |directory: &'static str| {
         let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(1).prepare().await;
         cluster.site().write("customers.csv", ROWS);
-        cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+        cluster.configure(|_, config| format!("{config}{directory}"));
         cluster.start_all().await;
         cluster
     };
-    let (old, new) = (start().await, start().await);
+    let old = start(FROM_FILE).await;
     for (api_key, cost) in [("secret-3", 7), ("secret-4", 900)] {
         assert!(old.node("eu-0").check(&key(api_key), cost).await.allowed);
     }
@@ -181,7 +181,8 @@ async fn a_restored_export_keeps_contracts() {
     })
     .await;
 
-    for name in ["usage.json", "usage.csv"] {
+    for (name, directory) in [("usage.json", FROM_FILE), ("usage.csv", "")] {
+        let new = start(directory).await;
         let file = old.site().write(name, "");
         let export = format!("export --policy plan --limit quota --out {}", file.display());
         assert!(command(old.node("eu-0"), &export).await.status.success());
@@ -189,9 +190,9 @@ async fn a_restored_export_keeps_contracts() {
 
         assert!(imported.status.success(), "{imported:?}");
         assert_eq!(quotas_by_usage(new.node("eu-0")).await, quotas, "{name}");
+        new.stop().await;
     }
     old.stop().await;
-    new.stop().await;
 }
 
 #[tokio::test]

@@ -294,10 +294,11 @@ impl Resolver<'_> {
         let labels = self.policy.shown(&attributes).filter(|(_, value)| !value.is_empty());
         let labels: Vec<_> =
             labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let quota = match contract {
-            Some(CallerQuota::Units(units)) => Some(units),
+        // An exported quota may stem from a contract or an override that this cluster does not know.
+        let quota = match contract.or(row.quota) {
+            Some(CallerQuota::Units(units)) => Some(units.min(MAX_QUOTA)),
             Some(CallerQuota::Unlimited) => None,
-            None => self.quota(row, &attributes),
+            None => self.policy_quota(&attributes),
         };
         Ok(Target {
             row,
@@ -546,17 +547,10 @@ impl Resolver<'_> {
         Ok((window, id))
     }
 
-    /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels, and the
-    /// customer directory's contracts, which outrank a tier.
-    fn quota(&self, row: &ImportRow, attributes: &Attributes<'_>) -> Option<u64> {
-        let mut applying = self.policy.limits_for(attributes);
-        let index = applying.find(|index| self.policy.limit(*index).id == self.limit.id)?;
-        let may_be_custom = !self.policy.is_adjusted(index) || self.policy.may_lack_row(attributes);
-        match row.quota.filter(|_| may_be_custom) {
-            Some(CallerQuota::Unlimited) => None,
-            Some(CallerQuota::Units(units)) => Some(units.min(MAX_QUOTA)),
-            None => Some(self.policy.limit(index).quota),
-        }
+    /// The quota that the policy gives a caller, or `None` if it is unlimited.
+    fn policy_quota(&self, attributes: &Attributes<'_>) -> Option<u64> {
+        let mut applying = self.policy.limits_for(attributes).map(|index| self.policy.limit(index));
+        applying.find(|limit| limit.id == self.limit.id).map(|limit| limit.quota)
     }
 }
 
