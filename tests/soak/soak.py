@@ -37,7 +37,7 @@ from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, No
 from network import Network
 from operations import OPERATIONS, STANDALONE_REGION, Operator
 from probes import Prober
-from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
+from watch import GOSSIP_RETENTION, MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
@@ -49,9 +49,9 @@ OPERATION_INTERVAL = 4
 # Run lengths in seconds. A LONG run includes every operation and must reach every rare state.
 # A VERY_LONG one must also show stable memory.
 LONG, VERY_LONG = 600, 1_800
-# Gossip remembers each stopped node for 20 minutes, so memory cannot level off before then. That must
-# fit in the first third of a `--memory` run, which is not judged.
-MIN_MEMORY_RUN = 3 * 1_200
+# Stopped nodes are remembered for a while, so memory cannot level off before then. That must fit in the first third of
+# a `--memory` run, which is not judged.
+MIN_MEMORY_RUN = 3 * GOSSIP_RETENTION
 # Nodes and stores share the CPU with their clients, and time out constantly if the load saturates it.
 DEFAULT_SLOWDOWN = 1 if len(os.sched_getaffinity(0)) >= 4 else 3
 

@@ -24,6 +24,11 @@ UNCERTAIN = "tidegate_uncertain_units_total"
 MAX_GROWTH = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
 # Allowed growth when accounts do expire.
 MAX_LEVEL_GROWTH = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
+# Gossip remembers each process for 20 minutes after its end, so that table follows the rate of restarts instead of
+# levelling off. It is judged by its size per remembered process, which is about 3,200 bytes.
+GOSSIP_TABLE = 'tidegate_table_bytes{table="gossip"}'
+GOSSIP_RETENTION = 1_200
+MAX_GOSSIP_BYTES_PER_PROCESS = 4_500
 # The core's `MAX_UPDATES`.
 REMEMBERED_REPORTS = 65_536
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
@@ -49,6 +54,9 @@ class Watch:
         self._samples = []
         # The latest counter values for each node incarnation.
         self._counters = {}
+        # When each node incarnation last responded.
+        self._last_seen = {}
+        self._gossip_bytes_per_process = 0
         self._sampler = threading.Thread(target=self._run, daemon=True)
         self._sampler.start()
 
@@ -66,16 +74,20 @@ class Watch:
                 continue
             if child and child is node.child:
                 self._update_counters(node, child, metrics)
+                self._last_seen[child] = time.monotonic()
             if node is self.spared:
+                gossip = metrics[GOSSIP_TABLE]
+                remembered = sum(time.monotonic() - seen < GOSSIP_RETENTION for seen in list(self._last_seen.values()))
+                self._gossip_bytes_per_process = gossip / max(remembered, 1)
                 values = (
-                    metrics["tidegate_allocated_bytes"] / MIB,
-                    total(metrics, "tidegate_table_bytes") / MIB,
+                    (metrics["tidegate_allocated_bytes"] - gossip) / MIB,
+                    (total(metrics, "tidegate_table_bytes") - gossip) / MIB,
                     metrics["tidegate_resident_bytes"] / MIB,
                     len(os.listdir(f"/proc/{child.pid}/fd")),
                 )
                 self._samples.append(values)
                 memory = {series: value for series, value in metrics.items() if series.startswith(MEMORY)}
-                self._record(memory | {"open_files": values[-1]})
+                self._record(memory | {"open_files": values[-1], "remembered_processes": remembered})
 
     def _update_counters(self, node, child, metrics):
         increase = int(metrics[UNCERTAIN] - self._counters.get(child, {}).get(UNCERTAIN, 0))
@@ -116,3 +128,5 @@ class Watch:
         for name, (_, middle, last) in self.memory().items():
             if last > middle + max_growth[name]:
                 yield f"{self.spared.name} has grown from {middle:.1f} to {last:.1f} {name}"
+        if self._gossip_bytes_per_process > MAX_GOSSIP_BYTES_PER_PROCESS:
+            yield f"{self.spared.name}'s gossip takes {self._gossip_bytes_per_process:.0f} bytes per recent process"

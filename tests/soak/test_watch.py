@@ -1,0 +1,54 @@
+"""The memory watch must tell a leak from gossip that follows the rate of restarts."""
+
+import os
+import unittest
+from types import SimpleNamespace
+from unittest import mock
+
+import watch
+from watch import GOSSIP_RETENTION, GOSSIP_TABLE, MAX_LEVEL_GROWTH, MIB, UNCERTAIN, Watch
+
+PROCESS_BYTES = 3_200
+
+
+def leaks(gossip_retention=GOSSIP_RETENTION, leaked_bytes_per_second=0):
+    """Watches an hour in which a peer restarts ever more often."""
+    spared, peer = mock.Mock(child=mock.Mock(pid=os.getpid())), mock.Mock()
+    peer.metrics.return_value = {UNCERTAIN: 0}
+    restarts = []
+    clock = SimpleNamespace()
+
+    with mock.patch.object(watch, "threading"), mock.patch.object(watch, "time", clock):
+        watcher = Watch(mock.Mock(nodes=[peer, spared]), history=None)
+        watcher.spared = spared
+        watcher._record = lambda sample: None
+        for now in range(0, 3_600, 4):
+            if now % (40 if now < 1_200 else 4) == 0:
+                peer.child = object()
+                restarts.append(now)
+
+            gossip = PROCESS_BYTES * sum(now - restart < gossip_retention for restart in restarts)
+            counts = MIB + leaked_bytes_per_second * now
+            spared.metrics.return_value = {
+                UNCERTAIN: 0,
+                GOSSIP_TABLE: gossip,
+                'tidegate_table_bytes{table="counts"}': counts,
+                "tidegate_allocated_bytes": gossip + counts,
+                "tidegate_resident_bytes": gossip + counts,
+            }
+            clock.monotonic = lambda now=now: now
+            watcher.sample()
+    return list(watcher.leaks(MAX_LEVEL_GROWTH))
+
+
+class Leaks(unittest.TestCase):
+    def test_more_restarts_are_no_leak(self):
+        self.assertEqual(leaks(), [])
+
+    def test_gossip_must_forget_old_processes(self):
+        (finding,) = leaks(gossip_retention=3_600)
+        self.assertIn("bytes per recent process", finding)
+
+    def test_other_tables_must_level_off(self):
+        (finding,) = leaks(leaked_bytes_per_second=500)
+        self.assertIn("MiB of tables", finding)
