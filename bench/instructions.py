@@ -157,6 +157,8 @@ class Profiler(ExitStack):
         # The probes' INFO would outweigh a whole round.
         callgrind += ["--toggle-collect=infoCommand", "--dump-before=echoCommand", f"--callgrind-out-file={self.directory}/profile"]
         self.redis = self.own(Redis(self.directory, wrapper=callgrind))
+        # A slowed or suspended script can outlast the default of 5 s, after which Redis rejects other commands.
+        self.redis.query("config", "set", "lua-time-limit", "600000")
         stores = [self.redis, *(self.own(Redis(self.directory)) for _ in names[1:])]
 
         settings = cluster_settings(self.directory, names)
