@@ -254,7 +254,7 @@ def report(soak, findings):
     for title, counts in tables.items():
         print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
     if memory := soak.watch.memory():
-        print(f"\n{soak.watch.spared.name} after its last start: minimum in each third of the run")
+        print(f"\n{soak.watch.spared.name} after its last start: level in each third of the run")
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
     customer_checker.report(history)

@@ -1,4 +1,4 @@
-"""The memory watch must tell a leak from gossip that follows the rate of restarts."""
+"""The memory watch must tell a leak from spikes, and from gossip that follows the rate of restarts."""
 
 import os
 import unittest
@@ -11,7 +11,7 @@ from watch import GOSSIP_RETENTION, GOSSIP_TABLE, MAX_LEVEL_GROWTH, MIB, UNCERTA
 PROCESS_BYTES = 3_200
 
 
-def leaks(gossip_retention=GOSSIP_RETENTION, leaked_bytes_per_second=0):
+def leaks(gossip_retention=GOSSIP_RETENTION, counts_at=lambda now: MIB, rest_at=lambda now: MIB):
     """Watches an hour in which a peer restarts ever more often."""
     spared, peer = mock.Mock(child=mock.Mock(pid=os.getpid())), mock.Mock()
     peer.metrics.return_value = {UNCERTAIN: 0}
@@ -28,12 +28,12 @@ def leaks(gossip_retention=GOSSIP_RETENTION, leaked_bytes_per_second=0):
                 restarts.append(now)
 
             gossip = PROCESS_BYTES * sum(now - restart < gossip_retention for restart in restarts)
-            counts = MIB + leaked_bytes_per_second * now
+            counts = counts_at(now)
             spared.metrics.return_value = {
                 UNCERTAIN: 0,
                 GOSSIP_TABLE: gossip,
                 'tidegate_table_bytes{table="counts"}': counts,
-                "tidegate_allocated_bytes": gossip + counts,
+                "tidegate_allocated_bytes": gossip + counts + rest_at(now),
                 "tidegate_resident_bytes": gossip + counts,
             }
             clock.monotonic = lambda now=now: now
@@ -50,5 +50,16 @@ class Leaks(unittest.TestCase):
         self.assertIn("bytes per recent process", finding)
 
     def test_other_tables_must_level_off(self):
-        (finding,) = leaks(leaked_bytes_per_second=500)
+        (finding,) = leaks(counts_at=lambda now: MIB + 500 * now)
         self.assertIn("MiB of tables", finding)
+
+    def test_memory_besides_tables_must_level_off(self):
+        (finding,) = leaks(rest_at=lambda now: MIB + 500 * now)
+        self.assertIn("besides tables", finding)
+
+    def test_tables_that_shrink_during_a_spike_are_no_leak(self):
+        findings = leaks(
+            counts_at=lambda now: MIB // 4 if now == 3_000 else MIB,
+            rest_at=lambda now: 2 * MIB if now == 3_000 else MIB,
+        )
+        self.assertEqual(findings, [])

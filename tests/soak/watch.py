@@ -2,6 +2,7 @@
 
 import json
 import os
+import statistics
 import threading
 import time
 
@@ -79,9 +80,10 @@ class Watch:
                 gossip = metrics[GOSSIP_TABLE]
                 remembered = sum(time.monotonic() - seen < GOSSIP_RETENTION for seen in list(self._last_seen.values()))
                 self._gossip_bytes_per_process = gossip / max(remembered, 1)
+                tables = total(metrics, "tidegate_table_bytes")
                 values = (
-                    (metrics["tidegate_allocated_bytes"] - gossip) / MIB,
-                    (total(metrics, "tidegate_table_bytes") - gossip) / MIB,
+                    (metrics["tidegate_allocated_bytes"] - tables) / MIB,
+                    (tables - gossip) / MIB,
                     metrics["tidegate_resident_bytes"] / MIB,
                     len(os.listdir(f"/proc/{child.pid}/fd")),
                 )
@@ -105,13 +107,13 @@ class Watch:
         return int(sum(counters[name] for counters in list(self._counters.values())))
 
     def memory(self):
-        """Returns each metric's minimum in each third of the run. Leaks raise the minimum, but spikes do not."""
+        """Returns each metric's level in each third of the run. Leaks raise it, but spikes do not."""
         count, thirds = len(self._samples), []
         for third in range(3) if count >= 3 else ():
-            allocated, tables, *others = map(min, zip(*self._samples[count * third // 3 : count * (third + 1) // 3]))
-            # Subtract minima rather than samples: outboxes share their changes, so table size is
-            # overstated while they are full.
-            thirds.append((allocated - tables, tables, *others))
+            besides_tables, *others = zip(*self._samples[count * third // 3 : count * (third + 1) // 3])
+            # Outboxes share their changes, so tables are overstated while they are full. The minimum of the rest
+            # would only show that error.
+            thirds.append((statistics.median(besides_tables), *map(min, others)))
         return dict(zip(MAX_GROWTH, zip(*thirds)))
 
     def incidents(self):
