@@ -24,10 +24,6 @@ pub(super) enum Extent {
     /// Every row, so the others have been deleted.
     All,
     /// Only those that have changed recently.
-    #[cfg_attr(
-        not(any(test, feature = "postgres")),
-        expect(dead_code, reason = "only PostgreSQL has changes")
-    )]
     Changes,
 }
 
