@@ -7,7 +7,7 @@ use tidegate_tests::{SOON, cluster::Cluster, eventually, programs, redis_server:
 use tokio::{task, time::Instant};
 
 use super::{
-    deployment::{Deployment, Store, start_replica, strict_policies},
+    deployment::{Deployment, Store, Topology, start_replica, strict_policies},
     is_measuring,
     workload::Workload,
 };
@@ -65,11 +65,15 @@ impl Event {
     }
 
     /// `None` if the event must not cause a single denial.
-    pub(super) fn max_downtime(self) -> Option<Duration> {
+    pub(super) fn max_downtime(self, topology: Topology) -> Option<Duration> {
         match self {
             Self::Restart { .. } | Self::Failover(_) => Some(Duration::from_secs(5)),
             Self::LoseData { partitioned: false, .. } => Some(Duration::from_secs(10)),
             Self::LoseData { partitioned: true, .. } => Some(Duration::from_secs(30)),
+            // Without a `run_id`, new nodes begin an epoch, which peers refuse until they miss the killed nodes.
+            Self::ReplaceNodes if matches!(topology, Topology::Managed) => {
+                Some(Duration::from_secs(5))
+            }
             // A node delays its readiness by only a few seconds, which a busy machine can exceed.
             Self::ReplaceNodes if !is_measuring() => Some(Duration::ZERO),
             _ => None,

@@ -43,7 +43,7 @@ async fn run(topology: Topology, events: &[Event]) {
         let mut deployment = Deployment::start(topology, has_strict_limit).await;
 
         for (cohort, event) in events.iter().enumerate() {
-            let (row, passed) = Box::pin(measure(&mut deployment, *event, cohort)).await;
+            let (row, passed) = Box::pin(measure(&mut deployment, topology, *event, cohort)).await;
             println!("| {topology:?} {row}{}", if passed { "" } else { " FAILED" });
             if !passed {
                 failures.push(format!("{row}\n{}", deployment.cluster.logs()));
@@ -55,7 +55,12 @@ async fn run(topology: Topology, events: &[Event]) {
 }
 
 /// Returns the event's table row, and whether it meets the requirements.
-async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (String, bool) {
+async fn measure(
+    deployment: &mut Deployment,
+    topology: Topology,
+    event: Event,
+    cohort: usize,
+) -> (String, bool) {
     let callers = requested_callers().unwrap_or(DEFAULT_CALLERS);
     let workload = Workload::new(&deployment.cluster, cohort, callers);
     let uncertain_before = workload.uncertain_units().await;
@@ -84,7 +89,7 @@ async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (S
 
     // A shard that the load did not touch may have recovered later than the others.
     let downtime = resumed.max(workload.last_recovering().unwrap_or(start)) - start;
-    let (availability, is_available) = match event.max_downtime() {
+    let (availability, is_available) = match event.max_downtime(topology) {
         Some(max) => (format!("{:.1} s", downtime.as_secs_f64()), downtime <= max + grace),
         None if denials.is_empty() => ("no denial".into(), true),
         None => (format!("denials: {denials:?}"), false),
