@@ -61,3 +61,26 @@ async fn every_write_drops_the_expired_records_and_only_those() {
         assert_eq!(records[&charge(&s, 4, 0).key].current.used, round);
     }
 }
+
+/// The fast path returns the whole value, which keeps an expired record until the caller's next write.
+#[tokio::test]
+async fn an_expired_record_with_an_abandoned_reservation_counts_as_absent() {
+    let server = SkewedRedis::start().await.expect("redis-server");
+    let s = StoreFixture::at(&server.url());
+    s.until_reachable().await;
+
+    let later = charge(&s, 3, 9_000);
+    let Operation { key, expires, .. } = charge(&s, 4, 9_000);
+    let merge = Operation { key, expires, ..s.used_elsewhere(0, 3) };
+    let terms = HoldTerms { id: HoldId(1), ttl: Micros::from_secs(1), on_expiry: OnExpiry::Charge };
+    let op_kind = OpKind::Charge { cost: 6, hold: Some(terms) };
+    for (round, (limit, write, used)) in (1..).zip([(3, later, 1), (4, merge, 0)]) {
+        let reservation = Operation { op_kind, ..charge(&s, limit, 100 * round - 50) };
+        assert!(admitted(&s.outcome(vec![reservation, charge(&s, 9, 9_000)]).await));
+
+        server.set_ahead(100 * round as i64).await;
+        let reply = s.outcome(vec![Operation { not_after: StoreTime(u64::MAX), ..write }]).await;
+        assert!(admitted(&reply), "limit {limit}");
+        assert_eq!(reply.only().1.used, used, "limit {limit}");
+    }
+}

@@ -278,10 +278,9 @@ impl ResultReader<'_, '_> {
         let replay = || {
             let mut found = Vec::with_capacity(command.operations.len());
             for Operation { key, .. } in &command.operations {
-                let record =
-                    value::find_record(values[ValueId::of(key).index_in(&ids)], key).ok()?;
-                found
-                    .extend(record.filter(|it| it.expires > self.now).map(|record| (*key, record)));
+                let value = values[ValueId::of(key).index_in(&ids)];
+                let record = value::find_record(value, key, self.now).ok()?;
+                found.extend(record.map(|record| (*key, record)));
             }
             fast_path::replay(command, found, self.now, self.epoch)
         };

@@ -4,6 +4,7 @@ use tidegate_core::{
     algorithm::Rule,
     ids::{Caller, Key, LimitId},
     store::{EpochTag, LimitKind, Operation, Record},
+    time::StoreTime,
 };
 
 use super::{
@@ -107,20 +108,26 @@ fn write_fields<const N: usize>(mut bytes: &mut [u8], fields: [(u64, usize); N])
 #[derive(Debug)]
 pub(super) struct Damaged;
 
-/// Removes the first record from `records`. Returns its name and its bytes.
-fn split_record<'a>(records: &mut &'a [u8]) -> Option<(u64, &'a [u8])> {
+/// Removes the first record from `records`. Returns its name, its expiry and its bytes.
+fn split_record<'a>(records: &mut &'a [u8]) -> Option<(u64, StoreTime, &'a [u8])> {
     let frame = &mut records.get(FRAME_OFFSET as usize..)?;
-    let [name, _expiry, tail] = read_fields(frame, [NAME_BYTES as usize, 4, 3])?;
-    Some((name, records.split_off(..(RECORD_HEAD_BYTES + tail) as usize)?))
+    let [name, expiry, tail] = read_fields(frame, [NAME_BYTES as usize, 4, 3])?;
+    let bytes = records.split_off(..(RECORD_HEAD_BYTES + tail) as usize)?;
+    Some((name, StoreTime(expiry * 1_000_000), bytes))
 }
 
-/// Parses a key's record in a value, which is empty if Redis has none. The record may have expired.
-pub(super) fn find_record(value: &[u8], key: &Key) -> Result<Option<Record>, Damaged> {
+/// Parses a key's unexpired record in a value, which is empty if Redis has none.
+pub(super) fn find_record(
+    value: &[u8],
+    key: &Key,
+    now: StoreTime,
+) -> Result<Option<Record>, Damaged> {
     let mut records = value.get(FIRST_RECORD as usize - 1..).unwrap_or_default();
     let wanted = name_of(key);
     while !records.is_empty() {
-        let (name, bytes) = split_record(&mut records).ok_or(Damaged)?;
-        if name == wanted {
+        let (name, expires, bytes) = split_record(&mut records).ok_or(Damaged)?;
+        // The fast path ignores an expired record, so that may have pages of holds or of a log, which only Redis reads.
+        if name == wanted && expires > now {
             return read_record(bytes).map(Some).ok_or(Damaged);
         }
     }
@@ -129,7 +136,7 @@ pub(super) fn find_record(value: &[u8], key: &Key) -> Result<Option<Record>, Dam
 
 /// Parses bytes that are exactly one record.
 pub(super) fn read_only_record(mut bytes: &[u8]) -> Option<Record> {
-    let (_, record) = split_record(&mut bytes)?;
+    let (.., record) = split_record(&mut bytes)?;
     read_record(record).filter(|_| bytes.is_empty())
 }
 
@@ -141,7 +148,7 @@ pub(super) fn read_records(
         if records.is_empty() {
             return None;
         }
-        let Some((name, bytes)) = split_record(&mut records) else {
+        let Some((name, _, bytes)) = split_record(&mut records) else {
             records = &[];
             return Some(Err(Damaged));
         };
