@@ -71,7 +71,7 @@ impl Event {
             Self::LoseData { partitioned: false, .. } => Some(Duration::from_secs(10)),
             Self::LoseData { partitioned: true, .. } => Some(Duration::from_secs(30)),
             // Without a `run_id`, new nodes begin an epoch, which peers refuse until they miss the killed nodes.
-            Self::ReplaceNodes if matches!(topology, Topology::Managed) => {
+            Self::ReplaceNodes if matches!(topology, Topology::Managed) && is_measuring() => {
                 Some(Duration::from_secs(5))
             }
             // A node delays its readiness by only a few seconds, which a busy machine can exceed.
