@@ -63,3 +63,10 @@ class Leaks(unittest.TestCase):
             rest_at=lambda now: 2 * MIB if now == 3_000 else MIB,
         )
         self.assertEqual(findings, [])
+
+    def test_tables_that_are_briefly_overstated_are_no_leak(self):
+        findings = leaks(
+            counts_at=lambda now: 2 * MIB if now == 2_000 else MIB,
+            rest_at=lambda now: 0 if now == 2_000 else MIB,
+        )
+        self.assertEqual(findings, [])
