@@ -198,6 +198,22 @@ async fn validates_a_csv_and_collects_its_strict_debts() {
 }
 
 #[tokio::test]
+async fn an_unlimited_row_is_billed_but_uses_no_strict_quota() {
+    let cluster = start().await;
+    let file = "customer,used,quota\nkept,100,unlimited\nremoved,100,\n";
+    import(&cluster, " --limit prepaid", file, 0).await;
+
+    let rows = rows(&cluster, "prepaid").await;
+    for (customer, quota, allowed) in
+        [("kept", json!("unlimited"), true), ("removed", json!(100), false)]
+    {
+        assert_eq!((&rows[customer]["used"], &rows[customer]["quota"]), (&json!(100), &quota));
+        let caller = [("customer", customer), ("since", "2026-01-01")];
+        assert_eq!(cluster.node("eu-0").check(&caller, 1).await.allowed, allowed, "{customer}");
+    }
+}
+
+#[tokio::test]
 async fn restores_both_periods_of_a_moved_billing_date() {
     let cluster = start().await;
     let file = "customer,since,used\nacme,2026-03-01,7\nacme,2026-03-02,30\n";
