@@ -200,8 +200,9 @@ async fn validates_a_csv_and_collects_its_strict_debts() {
 #[tokio::test]
 async fn an_unlimited_row_is_billed_but_uses_no_strict_quota() {
     let cluster = start().await;
-    let file = "customer,used,quota\nkept,100,unlimited\nremoved,100,\n";
-    import(&cluster, " --limit prepaid", file, 0).await;
+    let kept = json!({"labels": {"customer": "kept"}, "used": 100, "quota": "unlimited"});
+    let removed = json!({"labels": {"customer": "removed"}, "used": 100});
+    import(&cluster, " --limit prepaid", &format!("{kept}\n{removed}\n"), 0).await;
 
     let rows = rows(&cluster, "prepaid").await;
     for (customer, quota, allowed) in
