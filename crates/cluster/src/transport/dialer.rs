@@ -44,9 +44,6 @@ const ATTEMPTS_LOGGED: u64 = 10;
 /// Number of fast retries after a duplicate-name rejection. This gives the peer time to notice that our previous
 /// incarnation has died, so we still connect before the startup wait for seeds expires.
 const ATTEMPTS_BEFORE_BACKOFF: u64 = 10;
-/// How long retries stay fast after a second-store rejection. A restored or replaced store looks like a copy until its
-/// predecessor has been silent for three seconds, and `strict` limits deny while its region is kept out.
-const MAX_SUCCESSION: Duration = Duration::from_secs(4);
 /// Maximum concurrent attempts to an address that has not responded yet.
 const MAX_ATTEMPTS: usize = 10;
 
@@ -123,7 +120,6 @@ async fn dial_until_reachable(
     let mut attempts = JoinSet::new();
     let mut pause = INITIAL_BACKOFF;
     let mut tried: u64 = 0;
-    let mut first_rejection = None;
     let is_alive = Arc::new(AtomicBool::new(false));
     let is_indirect = || !has_responded && inner.link_to_region_of(address).is_some();
     loop {
@@ -161,11 +157,8 @@ async fn dial_until_reachable(
                     inner.record_failure(address, &failure);
                     match failure {
                         ConnectError::Rejected { reason: Rejection::Own, .. } => return DialOutcome::Own,
-                        failure if failure.needs_operator() => {
-                            let rejected_for = first_rejection.get_or_insert_with(Instant::now).elapsed();
-                            if !may_be_transient(&failure, tried, rejected_for) {
-                                until.set(tokio::time::sleep(with_jitter(PAUSE_REJECTED)));
-                            }
+                        failure if failure.needs_operator() && !may_be_transient(&failure, tried) => {
+                            until.set(tokio::time::sleep(with_jitter(PAUSE_REJECTED)));
                         }
                         _ => {}
                     }
@@ -175,38 +168,13 @@ async fn dial_until_reachable(
     }
 }
 
-/// Whether the rejection may still be transient after `tried` attempts, and `rejected_for` after the first rejection.
-fn may_be_transient(failure: &ConnectError, tried: u64, rejected_for: Duration) -> bool {
-    match failure {
-        ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. } => {
-            tried <= ATTEMPTS_BEFORE_BACKOFF
-        }
-        ConnectError::Rejected { reason: Rejection::SecondStore, .. }
-        | ConnectError::RejectedByPeer { reason: Rejection::SecondStore, .. } => {
-            rejected_for < MAX_SUCCESSION
-        }
-        _ => false,
-    }
+/// Whether the rejection may still be transient after `tried` attempts.
+fn may_be_transient(failure: &ConnectError, tried: u64) -> bool {
+    let taken =
+        matches!(failure, ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. });
+    taken && tried <= ATTEMPTS_BEFORE_BACKOFF
 }
 
 fn with_jitter(pause: Duration) -> Duration {
     pause.mul_f64(rand::random_range(1.0 - BACKOFF_JITTER..1.0 + BACKOFF_JITTER))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backs_off_from_a_second_store_only_once_it_cannot_be_a_successor() {
-        let reason = Rejection::SecondStore;
-        let by_peer = ConnectError::RejectedByPeer { reason, detail: String::new() };
-        for failure in [ConnectError::rejected(reason, ""), by_peer] {
-            assert!(may_be_transient(&failure, 100, Duration::from_secs(3)));
-            assert!(!may_be_transient(&failure, 1, Duration::from_secs(5)));
-        }
-
-        let stranger = ConnectError::rejected(Rejection::OtherSecret, "");
-        assert!(!may_be_transient(&stranger, 1, Duration::ZERO));
-    }
 }
