@@ -34,6 +34,8 @@ MAX_GOSSIP_BYTES_PER_PROCESS = 4_500
 REMEMBERED_REPORTS = 65_536
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
+# No fault damages a record, so the second one means that the node and the script disagree.
+BUG_MESSAGES = ("panicked", "record is damaged")
 
 
 def total(metrics, name):
@@ -118,7 +120,8 @@ class Watch:
 
     def incidents(self):
         for node in self.cluster.nodes:
-            yield from (f"{node.name}: {line}" for line in node.log.read_text().splitlines() if "panicked" in line)
+            lines = node.log.read_text().splitlines()
+            yield from (f"{node.name}: {line}" for line in lines if any(text in line for text in BUG_MESSAGES))
         if not self._sampler.is_alive():
             yield "the metrics sampler exited early"
         if broken := self.count(INVARIANTS):
