@@ -70,3 +70,10 @@ class Leaks(unittest.TestCase):
             rest_at=lambda now: 0 if now == 2_000 else MIB,
         )
         self.assertEqual(findings, [])
+
+    def test_capacity_that_is_kept_from_early_in_the_second_third_is_no_leak(self):
+        self.assertEqual(leaks(counts_at=lambda now: MIB if now < 1_220 else 2 * MIB), [])
+
+    def test_growth_that_begins_in_the_last_third_is_a_leak(self):
+        (finding,) = leaks(counts_at=lambda now: MIB + 2_000 * max(now - 2_400, 0))
+        self.assertIn("MiB of tables", finding)

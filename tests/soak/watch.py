@@ -112,10 +112,9 @@ class Watch:
         """Returns each metric's level in each third of the run. Leaks raise it, but spikes do not."""
         count, thirds = len(self._samples), []
         for third in range(3) if count >= 3 else ():
-            besides_tables, *others = zip(*self._samples[count * third // 3 : count * (third + 1) // 3])
-            # Outboxes share their changes, so tables are overstated while they are full. The minimum of the rest
-            # would only show that error.
-            thirds.append((statistics.median(besides_tables), *map(min, others)))
+            # A minimum would show the third's first moments, or the error in tables that are overstated while outboxes
+            # share their changes.
+            thirds.append(map(statistics.median, zip(*self._samples[count * third // 3 : count * (third + 1) // 3])))
         return dict(zip(MAX_GROWTH, zip(*thirds)))
 
     def incidents(self):
