@@ -88,6 +88,26 @@ fn usage_that_outlives_its_retention_is_neither_written_nor_lost() {
 }
 
 #[test]
+fn usage_whose_retention_ends_in_flight_is_not_lost() {
+    let mut world = World::of(&global(100, "eventual", "window = '1s'"), &[EU, US]);
+    world.run(1_000);
+    world.down = Some(EU);
+    assert!(world.ask(0, "k", 4));
+    world.down = None;
+    let mut calls = (0..100).filter_map(|_| world.nodes[0].poll_store(&world.policies, world.now));
+    let call = calls.find(|call| matches!(call.task(), StoreTask::Sums)).unwrap();
+
+    world.now += Micros::from_secs(2);
+    assert!(world.ask(0, "k", 1));
+    let reply = respond(&mut world.stores[EU], &call.request, wall(world.now));
+    world.nodes[0].handle_store(&world.policies, world.now, call.pending, Ok(reply));
+    world.run(5_000);
+
+    assert_eq!(world.nodes[0].take_losses(), []);
+    assert_eq!(world.nodes[0].pending_usage(|_| true), 0);
+}
+
+#[test]
 fn updates_that_fail_for_a_day_are_reported_as_lost() {
     let mut world = outage("fixed-window", 25);
     world.down = None;

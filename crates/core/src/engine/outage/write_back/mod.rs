@@ -132,7 +132,7 @@ impl SumBatch {
         self.idempotency.fingerprint != 0
     }
 
-    fn next_after(&self, result: &StoreResult) -> BatchStep {
+    fn next_after(&self, result: &StoreResult, now: ClusterTime) -> BatchStep {
         // A store in a new epoch may have lost the batch. Resending is safe until the idempotency key expires.
         let may_be_lost = |reply: &StoreReply| {
             self.stored
@@ -149,6 +149,10 @@ impl SumBatch {
             Ok(StoreReply::IdempotencyMismatch { .. }) => BatchStep::Split,
             // Splitting would write the sums again under new keys.
             Ok(reply) if self.deadline.is_some_and(|at| at <= reply.now()) => BatchStep::Retry,
+            // Its retention has ended in flight. That is no loss, and the next attempt drops it like any expired sum.
+            Ok(StoreReply::WrongWindow { .. }) if matches!(&*self.unwritten, [sum] if sum.units > 0 && !sum.is_retained(now)) => {
+                BatchStep::Retry
+            }
             Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
                 Some(_) => BatchStep::End,
                 None if self.unwritten.len() == 1 => BatchStep::Lose,
@@ -525,7 +529,7 @@ impl<L: LockFamily> WriteBack<L> {
             batch.prolong();
         }
 
-        let next = batch.next_after(result);
+        let next = batch.next_after(result, self.node.cluster_time(now));
         if matches!(next, BatchStep::End | BatchStep::Lose) {
             // Counts that were read back may have been charged in an earlier epoch.
             let extent = batch.stored.map_or(Extent::Present, |_| Extent::Region);
