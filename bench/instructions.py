@@ -1,8 +1,8 @@
 """Counts the instructions that Redis spends in scripts for each kind of request, and fails if one exceeds its budget.
 
-Valgrind counts exactly, and Redis is suspended until a round's requests have queued, so neither a busy machine nor an unoptimized
-node changes the results. They include each request's share of its script call. Every hash that a request touches is as
-full as with ten million callers.
+Valgrind counts exactly, and Redis is suspended until a round's requests have queued, so an unoptimized node gives the same
+results. They include each request's share of the round's script calls. Every hash that a request touches is as full as
+with ten million callers.
 """
 
 import argparse
@@ -51,15 +51,16 @@ LIMITS = {
 LABELED = ("metered", "plans", "tokens")
 MINIMAL = "minimal `INCR` script"
 # In minimal scripts, because the counts depend on how Redis was compiled. Garbage collection makes them vary by a few
-# percent between runs. A check in three regions costs one check with a monthly quota and two merges.
+# percent between runs. A slow machine adds up to 0.4, since a node sends more calls at once if its probes take longer.
+# A check in three regions costs one check with a monthly quota and two merges.
 BUDGETS = {
     "two sliding windows": 3.3,
     "the same, plus a monthly quota and `labels`": 4.0,
     "the same with a check ID": 4.3,
-    "a bucket and a billing month, with 28 dates": 4.5,
-    "a monthly quota": 2.4,
-    "the same after a refund": 4.4,
-    "the same after 20 million units": 4.4,
+    "a bucket and a billing month, with 28 dates": 4.7,
+    "a monthly quota": 2.7,
+    "the same after a refund": 4.6,
+    "the same after 20 million units": 4.6,
     "the same with an idempotency key": 5.5,
     "reserve and settle": 36,
     "the same in the token budget recipe": 98,
