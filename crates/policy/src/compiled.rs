@@ -4,8 +4,8 @@ use alloc::{borrow::Cow, boxed::Box, sync::Arc, vec::Vec};
 use core::ops::Deref;
 
 use super::{
-    AdjustedLimit, Attributes, FoldedRoute, Limit, MatchBudget, PolicyDefinition, RequestLimit,
-    Tier, attribute, canary::Cohort, credit::CreditedLimit, directory::Contracts,
+    AdjustedLimit, AppliedLimit, Attributes, FoldedRoute, Limit, MatchBudget, PolicyDefinition, RequestLimit,
+    Tier, attribute, canary::Cohort, credit::CreditedLimit, directory::DirectoryLink,
     enforcement::Variant, fingerprint::CommonStarts, routes::PathParameter, rows::PolicyRows,
     runtime::RuntimeOverrides,
 };
@@ -29,8 +29,8 @@ pub struct Policy {
     pub(crate) runtime: Option<Box<RuntimeOverrides>>,
     /// Per-client rows from a table. They rank below overrides and above tiers.
     pub(crate) rows: Option<Box<PolicyRows>>,
-    /// The quotas that rows of the customer directory set. They rank below those of the table.
-    pub(crate) contracts: Option<Box<Contracts>>,
+    /// Set if the policy depends on a customer directory.
+    pub(crate) directory: Option<DirectoryLink>,
     /// The limits with the quotas of tiers, overrides and rows.
     pub(crate) adjusted: Vec<AdjustedLimit>,
     /// The limits that count without denying, sorted by the limit that they stand in for and their enforcement.
@@ -51,6 +51,8 @@ pub(crate) enum Origin {
     Canary(Box<Cohort>),
     /// Its only limit came with a request.
     Request(Box<RequestLimit>),
+    /// Its only limit is this policy's, with a customer's own quota.
+    Contract(Arc<Policy>),
     /// Its only limit is another policy's, raised by a caller's credit. That policy may have come with a request.
     Credit(Box<CreditedLimit>),
     /// Its limits are the buckets for another policy's bans.
@@ -76,7 +78,7 @@ impl From<PolicyDefinition> for Policy {
             parameters: Vec::new(),
             runtime: None,
             rows: None,
-            contracts: None,
+            directory: None,
             adjusted: Vec::new(),
             variants: Vec::new(),
             bans: None,
@@ -131,20 +133,21 @@ impl Policy {
     }
 
     /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](PolicyDefinition::limits),
-    /// or the same one with the quota of an override or a tier, unless that is unlimited.
+    /// or the same one with the quota of an override or a tier, unless that is unlimited. A contract has no index, so
+    /// only [`applied_limits`](Self::applied_limits) shows it.
     pub fn limits_for<'p>(
         &'p self,
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = usize> + use<'p> {
-        self.limits_within(attributes, &mut MatchBudget::unlimited())
+        self.limits_within(attributes, &mut MatchBudget::unlimited()).map(|applied| applied.index)
     }
 
-    /// Like [`limits_for`](Self::limits_for), but it stops when the budget is spent.
+    /// The limits that apply to a request. Unreliable once the budget is spent.
     pub fn limits_within<'p>(
         &'p self,
         attributes: &Attributes<'_>,
         budget: &mut MatchBudget,
-    ) -> impl Iterator<Item = usize> + use<'p> {
+    ) -> impl Iterator<Item = AppliedLimit> + use<'p> {
         let sources = self.quota_sources(attributes, budget);
         (0..self.limits.len()).filter_map(move |index| sources.resolve(index).0)
     }

@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 
-use super::{Attributes, FoldedRoute, MatchBudget, Patterns, attribute, folding::Reading};
+use super::{Attributes, FoldedRoute, MatchBudget, Patterns, attribute, folding::Reading, matched_value};
 
 /// One condition on one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,7 @@ impl Condition {
         budget: &mut MatchBudget,
     ) -> bool {
         let value = attribute(attributes, &self.attribute);
+        let value = value.map(|value| matched_value(&self.attribute, value));
         value.is_some_and(|value| self.patterns.matches(value, budget)) != self.negated
     }
 

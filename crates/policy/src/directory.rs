@@ -1,80 +1,122 @@
-//! The policies' side of the customer directory: the quotas that its rows set, and the gaps that policies may leave.
+//! The policies' side of the customer directory: which of them depend on it, and what they need from its rows.
 //!
-//! The rows stay in the node, which adds them to checks as attributes. A row's quotas are one more attribute. Each
-//! distinct value of it is validated once, so a new key or a change of tier does not touch the policies.
+//! The rows stay in the node, which adds them to checks as attributes, so no change of a row touches the policies.
 
-use alloc::{
-    boxed::Box,
-    collections::BTreeSet,
-    format,
-    string::{String, ToString},
-    sync::Arc,
-    vec::Vec,
-};
+use alloc::{string::String, sync::Arc, vec::Vec};
 
-use hashbrown::HashMap;
 use tidegate_model::time::{Anchor, Zone};
 
-use super::{Adjustments, Attributes, Policy, PolicySet, QuotaError, attribute};
+use super::{
+    AdjustedLimit, Attributes, Condition, FoldedRoute, MatchBudget, Policy, PolicySet, QuotaError,
+    attribute,
+};
 
-/// The attribute with a row's quotas, as in `monthly=5000,rate=unlimited`. Only the directory may set it.
-pub const ROW_QUOTAS: &str = "quota.*";
+/// The attribute that names a customer.
+pub const CUSTOMER: &str = "customer";
+/// Begins the name of an attribute with a customer's own quota, as in `quota.monthly`. Only the directory may set one.
+pub const QUOTA_PREFIX: &str = "quota.";
 
-/// A policy's adjustments for each value of [`ROW_QUOTAS`].
-pub(super) type Contracts = HashMap<Box<str>, Adjustments>;
+/// The result of a request's lookup in the directory, which travels as one more attribute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lookup {
+    /// The attributes include all terms of the request's customer.
+    Found,
+    /// The request has a key without a row, or an untrusted claim, and names no customer.
+    UnknownKey,
+}
+
+impl Lookup {
+    /// The attribute's name. Only the directory may set it.
+    pub const ATTRIBUTE: &str = "quota.*";
+
+    /// The attribute's value.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Found => "found",
+            Self::UnknownKey => "unknown key",
+        }
+    }
+
+    /// Whether a request has this result.
+    #[inline]
+    pub fn is_in(self, attributes: &Attributes<'_>) -> bool {
+        attributes.contains(&(Self::ATTRIBUTE, self.as_str()))
+    }
+}
 
 /// Everything that policies need to know about a customer directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirectoryOutline {
     /// The attribute that finds a row.
     pub by: String,
-    /// The attributes that rows add.
+    /// The attributes that rows add, other than quotas.
     pub attributes: Vec<String>,
     /// The limits that have a `quota.LIMIT` column.
     pub limits: Vec<String>,
-    /// The values of [`ROW_QUOTAS`] that rows may have.
-    pub quotas: BTreeSet<Box<str>>,
+}
+
+/// How a policy depends on the directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DirectoryLink {
+    outline: Arc<DirectoryOutline>,
+    /// Whether rows set any of its quotas.
+    pub(super) has_contracts: bool,
+    /// Whether a key without a row would slip past it, or have no caller.
+    needs_row: bool,
 }
 
 impl DirectoryOutline {
-    fn adds(&self, name: &str) -> bool {
+    /// Whether rows add this attribute.
+    pub fn adds(&self, name: &str) -> bool {
         self.attributes.iter().any(|own| own == name)
     }
 
     /// Whether rows set the policy's quotas: it is keyed by one of the directory's columns.
-    fn governs(&self, policy: &Policy) -> bool {
+    pub fn governs(&self, policy: &Policy) -> bool {
         policy.key.iter().flatten().any(|name| **name == *self.by || self.adds(name))
+    }
+
+    /// Whether each of the policy's keys has an attribute that rows add.
+    fn names_all_callers(&self, policy: &Policy) -> bool {
+        !policy.key.is_empty() && policy.key.iter().all(|names| names.iter().any(|name| self.adds(name)))
     }
 }
 
-/// Splits a value of [`ROW_QUOTAS`] into the names of limits and their quotas as written.
-pub fn row_quotas(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    text.split(',').filter_map(|quota| quota.split_once('='))
-}
-
 impl PolicySet {
-    /// Adds a directory's quotas. Also returns how many of them some limit cannot count, and therefore ignores.
-    pub fn with_directory(&self, directory: &DirectoryOutline) -> (Self, usize) {
-        let mut ignored = 0;
-        let mut policies = self.policies.clone();
-        let has_column = |policy: &Policy| directory.limits.iter().any(|it| policy.has_limit(it));
-        for policy in policies.iter_mut().filter(|it| directory.governs(it) && has_column(it)) {
-            let mut own = Policy::clone(policy);
-            let mut contracts = Contracts::new();
-            let mut known = HashMap::new();
-            for text in &directory.quotas {
-                // A column applies to every policy with such a limit, so ignore limits that this one lacks.
-                let quotas = row_quotas(text).filter(|(limit, _)| policy.has_limit(limit));
-                let quotas = quotas.map(|(limit, quota)| (limit.to_string(), quota.parse().ok()));
-                match own.add_quotas(quotas.collect(), &mut known) {
-                    Ok(valid) => drop(contracts.insert(text.clone(), valid)),
-                    Err(_) => ignored += 1,
-                }
+    /// Makes the policies take a directory's quotas, and deny its unknown keys.
+    #[must_use]
+    pub fn with_directory(&self, outline: &Arc<DirectoryOutline>) -> Self {
+        let link = |policy: &Arc<Policy>| {
+            // A column applies to every policy with such a limit.
+            let limits = policy.limits.iter().filter(|limit| {
+                outline.governs(policy) && outline.limits.iter().any(|name| limit.is_known_as(name))
+            });
+            // Other regions are trusted up to the largest quota of a limit.
+            let largest: Vec<_> = limits.map(|it| AdjustedLimit { limit: it.largest(), tier: "".into() }).collect();
+            let is_matched = policy.matches.iter().any(|one| outline.adds(&one.attribute));
+            let needs_row = !policy.shadow && (is_matched || outline.names_all_callers(policy));
+            let has_contracts = !largest.is_empty();
+            if !needs_row && !has_contracts {
+                return Arc::clone(policy);
             }
-            own.contracts = Some(contracts.into());
-            *policy = Arc::new(own.with_variants());
+
+            let mut own = Policy::clone(policy);
+            own.directory = Some(DirectoryLink { outline: Arc::clone(outline), has_contracts, needs_row });
+            own.adjusted.extend(largest);
+            Arc::new(own.with_variants())
+        };
+        self.with_policies(self.policies.iter().map(link).collect())
+    }
+
+    /// Whether a request has an unknown key, and a policy that could apply to it needs that key's row.
+    #[inline]
+    pub fn denies_unknown_key(&self, attributes: &Attributes<'_>) -> bool {
+        Lookup::UnknownKey.is_in(attributes) && {
+            let route = FoldedRoute::of(attributes);
+            let mut budget = MatchBudget::ENFORCED;
+            // A request that is too long to match could apply to any policy.
+            self.policies.iter().any(|it| it.misses_row(attributes, &route, &mut budget)) || budget.is_spent()
         }
-        (self.with_policies(policies), ignored)
     }
 
     /// Why an enforced limit with this name cannot count a row's quota, if it cannot.
@@ -86,84 +128,62 @@ impl PolicySet {
     ) -> Option<QuotaError> {
         let governed = self.policies.iter().filter(|it| !it.shadow && directory.governs(it));
         let limits = governed.flat_map(|policy| &policy.limits);
-        limits.filter(|own| own.is_known_as(limit)).find_map(|own| own.with_quota(quota).err())
+        limits.filter(|own| own.is_known_as(limit)).find_map(|own| own.algorithm_for(quota, None).err())
     }
 
-    /// Whether an enforced limit takes its billing date from this attribute.
-    pub fn is_billing_date(&self, name: &str) -> bool {
+    /// The attributes from which enforced limits take their billing dates. A name may repeat.
+    pub fn billing_dates(&self) -> impl Iterator<Item = &str> {
         let enforced = self.policies.iter().filter(|policy| !policy.shadow);
-        enforced
-            .flat_map(|policy| &policy.limits)
-            .any(|limit| limit.anchor.as_deref() == Some(name))
+        enforced.flat_map(|policy| &policy.limits).filter_map(|limit| limit.anchor.as_deref())
     }
 
-    /// The ways in which these policies and a directory do not fit together.
-    pub fn directory_warnings(&self, directory: &DirectoryOutline) -> Vec<String> {
-        let governed = || self.policies.iter().filter(|policy| directory.governs(policy));
-        let unused =
-            directory.limits.iter().filter(|limit| !governed().any(|it| it.has_limit(limit)));
-        let unused = unused.map(|limit| {
-            format!(
-                "the customer directory's column `quota.{limit}` sets nothing, because no policy that is keyed by one \
-                 of its columns has that limit: rename the column, or remove it"
-            )
-        });
-        self.unknown_key_warning(directory).into_iter().chain(unused).collect()
-    }
-
-    /// Warns if a policy skips the keys that have no row, and no other one is meant for them.
-    fn unknown_key_warning(&self, directory: &DirectoryOutline) -> Option<String> {
-        let required_column = |policy: &Policy| {
-            let required = policy.matches.iter().filter(|one| !one.negated);
-            required.map(|one| one.attribute.clone()).find(|name| directory.adds(name))
+    /// The date that the plan of a row with these attributes needs from the directory, if the row lacks one.
+    pub fn missing_date(&self, directory: &DirectoryOutline, row: &Attributes<'_>) -> Option<&str> {
+        let fits = |policy: &&Arc<Policy>| {
+            let mut of_rows = policy.matches.iter().filter(|one| directory.adds(&one.attribute));
+            !policy.shadow && directory.governs(policy) && of_rows.all(|one| one.applies_to(row))
         };
-        let takes_unknown_keys = |policy: &Policy| {
-            // One for a single route, such as a login's, leaves the others unlimited.
-            let counts_keys = policy.key.iter().flatten().any(|name| **name == *directory.by)
-                && policy.matches.iter().all(|one| *one.attribute == *directory.by);
-            let excludes_rows =
-                policy.matches.iter().any(|one| one.negated && directory.adds(&one.attribute));
-            required_column(policy).is_none() && (counts_keys || excludes_rows)
-        };
-
-        let enforced = || self.policies.iter().filter(|policy| !policy.shadow);
-        if enforced().any(|policy| takes_unknown_keys(policy)) {
-            return None;
-        }
-        let (name, column) = enforced().find_map(|it| Some((&it.name, required_column(it)?)))?;
-        let by = &directory.by;
-        Some(format!(
-            "policy \"{name}\" skips every `{by}` that is not in the customer directory, so a revoked key is unlimited: \
-             add a policy with match = {{ {by} = \"**\", {column} = {{ not = \"**\" }} }} and an override with a quota of 0"
-        ))
+        self.policies.iter().filter(fits).find_map(|policy| {
+            let counting = policy.limits_for(row).chain(policy.unlimited_for(row));
+            let undated = counting.map(|index| policy.limit(index)).filter(|it| policy.anchor_of(it, row).is_none());
+            undated.filter_map(|limit| limit.anchor.as_deref()).find(|name| directory.adds(name))
+        })
     }
 }
 
 impl Policy {
-    fn has_limit(&self, name: &str) -> bool {
-        self.limits.iter().any(|limit| limit.is_known_as(name))
+    /// The conditions of its `match`, its overrides and its cost rules.
+    pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        let of_overrides = self.overrides.iter().flat_map(|entry| &entry.matches);
+        self.matches.iter().chain(of_overrides).chain(self.costs.iter().flat_map(|rule| &rule.matches))
     }
 
-    /// The quotas that the request's row in the directory sets.
-    #[inline]
-    pub(super) fn contract(&self, attributes: &Attributes<'_>) -> Option<&Adjustments> {
-        self.contracts.as_deref()?.get(attribute(attributes, ROW_QUOTAS)?)
+    /// Whether the policy could apply to a request that has no row, and would need one.
+    fn misses_row(&self, attributes: &Attributes<'_>, route: &FoldedRoute<'_>, budget: &mut MatchBudget) -> bool {
+        let Some(DirectoryLink { outline, needs_row: true, .. }) = &self.directory else { return false };
+        // A directory may call its customers `tenant`, for example, and an application may then send that.
+        let is_named = outline.names_all_callers(self) && !self.is_anonymous(attributes);
+        let mut others = self.matches.iter().filter(|one| !outline.adds(&one.attribute));
+        !is_named && others.all(|one| one.covers(attributes, route, budget))
     }
 
     /// Whether a row of the directory may set quotas that these attributes do not show.
     pub fn may_lack_row(&self, attributes: &Attributes<'_>) -> bool {
-        self.contracts.is_some() && attribute(attributes, ROW_QUOTAS).is_none()
+        self.takes_contracts() && attribute(attributes, Lookup::ATTRIBUTE) != Some(Lookup::Found.as_str())
     }
 }
 
 /// Whether limits with `anchor` accept this text as a billing date.
 pub fn is_valid_date(text: &str) -> bool {
-    Zone::named("UTC").and_then(|zone| Anchor::parse(text, zone)).is_some()
+    Anchor::parse_date(text).is_some() || Zone::named("UTC").and_then(|zone| Anchor::parse(text, zone)).is_some()
 }
 
 #[cfg(test)]
 mod tests {
+    use alloc::format;
+
     use super::*;
+    use crate::MAX_QUOTA;
 
     const PLAN: &str = "
         [[policy]]
@@ -171,7 +191,7 @@ mod tests {
         match.customer = '**'
         key = ['customer']
         limit = [{ name = 'monthly', quota = 10, window = 'month' }, { name = 'rate', quota = 5, window = '1m' }]
-        tier.pro.quota = { monthly = 100, rate = 50 }
+        tier.pro = { quota = { monthly = 100, rate = 50 }, overage = ['monthly'] }
         override = [{ match.customer = 'special', quota.monthly = 7 }]
         [[policy]]
         name = 'address'
@@ -179,47 +199,62 @@ mod tests {
         limit = [{ name = 'monthly', quota = 3, window = 'month' }]
     ";
 
-    fn outline(quotas: &[&str]) -> DirectoryOutline {
-        DirectoryOutline {
+    fn linked(policies: &str) -> PolicySet {
+        let outline = DirectoryOutline {
             by: "api_key".into(),
             attributes: ["customer", "tier"].map(Into::into).into(),
             limits: ["monthly".into()].into(),
-            quotas: quotas.iter().map(|text| (*text).into()).collect(),
-        }
+        };
+        PolicySet::parse(policies).unwrap().with_directory(&outline.into())
     }
 
     #[test]
-    fn a_row_ranks_between_overrides_and_tiers_in_the_policies_that_it_keys() {
-        let texts = ["", "monthly=500,other=1", "monthly=0", "monthly=unlimited"];
-        let (set, ignored) = PolicySet::parse(PLAN).unwrap().with_directory(&outline(&texts));
-        assert_eq!(ignored, 0);
+    fn a_contract_ranks_between_overrides_and_tiers_in_the_policies_that_it_keys() {
+        let set = linked(PLAN);
         let quotas = |customer, text| {
             let attributes =
-                [("customer", customer), ("tier", "pro"), ("ip", "::1"), (ROW_QUOTAS, text)];
+                [("customer", customer), ("tier", "pro"), ("ip", "::1"), ("quota.monthly", text)];
             let limits = set.explain(&attributes).into_iter().flat_map(|policy| policy.limits);
-            limits.map(|limit| limit.applied.map(|it| it.quota)).collect::<Vec<_>>()
+            limits.map(|limit| limit.applied.map(|it| (it.quota, it.allows_overage()))).collect::<Vec<_>>()
         };
 
-        assert_eq!(quotas("a", texts[0]), [Some(100), Some(50), Some(3)]);
-        assert_eq!(quotas("a", texts[1]), [Some(500), Some(50), Some(3)]);
-        assert_eq!(quotas("a", texts[3]), [None, Some(50), Some(3)]);
-        assert_eq!(quotas("special", texts[1])[0], Some(7));
-        assert_eq!(quotas("special", texts[2])[0], Some(0), "a block outranks an override");
-        assert_eq!(set.largest_limit(set.policies[0].limits[0].id).unwrap().1.quota, 500);
+        let others = [Some((50, false)), Some((3, false))];
+        assert_eq!(quotas("a", ""), [Some((100, true)), others[0], others[1]]);
+        assert_eq!(quotas("a", "500"), [Some((500, true)), others[0], others[1]]);
+        assert_eq!(quotas("a", "unlimited"), [None, others[0], others[1]]);
+        assert_eq!(quotas("special", "500")[0], Some((7, true)));
+        assert_eq!(quotas("special", "0")[0], Some((0, false)), "a block outranks an override");
     }
 
     #[test]
-    fn warns_until_some_policy_takes_the_keys_without_a_row() {
-        let warnings = |settings: &str| {
+    fn a_record_finds_the_limit_of_its_contract() {
+        let set = linked(PLAN);
+        let id = set.policies[0].limits[0].id;
+        let (policy, index) = set.find(id, 500, None).unwrap();
+        assert_eq!(policy.limit(index).quota, 500);
+        assert_eq!(policy.underlying(), &*set.policies[0]);
+        assert_eq!(set.largest_limit(id).unwrap().1.quota, MAX_QUOTA);
+    }
+
+    #[test]
+    fn an_unknown_key_is_denied_if_a_policy_that_could_apply_needs_its_row() {
+        for (settings, expected) in [
+            ("key = ['customer']", true),
+            ("key = [['customer', 'route']]", true),
+            ("key = ['api_key']\nmatch.tier = 'free'", true),
+            ("key = []\nmatch.customer.not = '**'", true),
+            ("key = ['customer']\nmatch.route = '/api/**'", true),
+            ("key = ['customer']\nmatch.route = '/other/**'", false),
+            ("key = ['customer']\nshadow = true", false),
+            ("key = ['customer', 'ip']", false),
+            ("key = ['api_key']", false),
+        ] {
             let limit = "limit = [{ name = 'l', quota = 1, window = '1h' }]";
-            let text = format!("{PLAN}[[policy]]\nname = 'more'\n{limit}\n{settings}");
-            PolicySet::parse(&text).unwrap().directory_warnings(&outline(&[])).len()
-        };
-        assert_eq!(warnings("key = []\nmatch = { api_key = '**', customer.not = '**' }"), 0);
-        assert_eq!(warnings("key = ['api_key']"), 0);
-        assert_eq!(warnings("key = ['api_key']\nmatch.route = '/login'"), 1);
-        assert_eq!(warnings("key = ['api_key']\nshadow = true"), 1);
-        assert_eq!(warnings("key = ['api_key']\nmatch.tier = 'free'"), 1);
-        assert_eq!(warnings("key = ['customer']\nmatch = { tier = '**', customer.not = '**' }"), 1);
+            let set = linked(&format!("[[policy]]\nname = 'p'\n{limit}\n{settings}"));
+            let attributes =
+                [("api_key", "k"), ("route", "/API/x"), (Lookup::ATTRIBUTE, Lookup::UnknownKey.as_str())];
+            assert_eq!(set.denies_unknown_key(&attributes), expected, "{settings}");
+            assert!(!set.denies_unknown_key(&attributes[..2]));
+        }
     }
 }

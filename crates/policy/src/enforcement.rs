@@ -2,9 +2,9 @@
 //!
 //! Each is a variant of an ordinary limit with the same ID, so a caller keeps its count when its tier changes.
 
-use alloc::{boxed::Box, sync::Arc, vec::Vec};
+use alloc::{borrow::Cow, boxed::Box, sync::Arc, vec::Vec};
 
-use super::{Algorithm, Attributes, Consistency, Limit, Policy};
+use super::{Algorithm, Attributes, Consistency, Limit, Origin, Policy};
 use tidegate_model::{amount::MAX_COUNT, ids::LimitId, time::Micros};
 
 /// The quota that records have while none is enforced. A larger one would keep them off the script's fast path, and
@@ -107,7 +107,11 @@ impl Limit {
     }
 
     fn with_overage(&self) -> Self {
-        Self { enforcement: Enforcement::Overage, wait: Micros::ZERO, ban: None, ..self.clone() }
+        self.clone().into_overage()
+    }
+
+    pub(super) fn into_overage(self) -> Self {
+        Self { enforcement: Enforcement::Overage, wait: Micros::ZERO, ban: None, ..self }
     }
 }
 
@@ -124,9 +128,11 @@ impl Policy {
         self.is_ban() || self.limit(index).is_unlimited()
     }
 
-    /// Whether the limit at an index has a quota from a tier, an override or a request.
+    /// Whether the limit at an index has a quota from a tier, an override, a contract or a request.
     pub fn is_adjusted(&self, index: usize) -> bool {
-        self.without_variant(index) >= self.limits.len() || self.of_request().is_some()
+        self.without_variant(index) >= self.limits.len()
+            || self.of_request().is_some()
+            || matches!(self.origin, Origin::Contract(_))
     }
 
     /// A policy with only one limit, as it applies to a caller with this quota. `None` means unlimited.
@@ -137,9 +143,9 @@ impl Policy {
     /// Like [`only`](Self::only), but with the burst and the overage that requests with these attributes get.
     pub fn only_for(&self, limit: &Limit, quota: Option<u64>, attributes: &Attributes<'_>) -> Self {
         let Some(quota) = quota else { return self.derive([limit.unlimited()].into()) };
-        let mut applying = self.limits_for(attributes).map(|index| self.limit(index));
+        let mut applying = self.applied_limits(attributes).into_iter();
         let applied = applying.find(|applied| (applied.id, applied.quota) == (limit.id, quota));
-        let own = applied.cloned().or_else(|| limit.with_quota(quota).ok());
+        let own = applied.map(Cow::into_owned).or_else(|| limit.with_quota(quota).ok());
         self.derive([own.unwrap_or_else(|| limit.clone())].into())
     }
 

@@ -32,7 +32,7 @@ pub struct ExplainedLimit<'a> {
     /// The limit as configured.
     pub limit: &'a Limit,
     /// The limit as it applies; `None` if the request is unlimited.
-    pub applied: Option<&'a Limit>,
+    pub applied: Option<Cow<'a, Limit>>,
     /// Where the quota comes from.
     pub source: QuotaSource<'a>,
 }
@@ -90,7 +90,7 @@ impl Policy {
         let sources = self.quota_sources(attributes, &mut budget);
         let limits = self.limits.iter().enumerate().map(|(index, limit)| {
             let (applied, source) = sources.resolve(index);
-            ExplainedLimit { limit, applied: applied.map(|index| self.limit(index)), source }
+            ExplainedLimit { limit, applied: applied.map(|applied| self.applied(applied)), source }
         });
         PolicyExplanation {
             policy: self,

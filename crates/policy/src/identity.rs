@@ -52,7 +52,7 @@ impl Policy {
 
     /// Whether its counts are bills or guarantees: it has a `billed` or `strict` limit. A full store favors such policies.
     pub fn is_protected(&self) -> bool {
-        self.limits.iter().any(|limit| limit.billed || limit.is_strict())
+        self.underlying().limits.iter().any(|limit| limit.billed || limit.is_strict())
     }
 
     /// The [groups](LimitId::group) that may have its records, other than those of request limits.

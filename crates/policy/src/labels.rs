@@ -27,7 +27,7 @@ impl Policy {
 
     /// Returns the applied tier if the label `name` should show it. A tier in the key must keep identifying the caller.
     fn tier_label(&self, name: &str, attributes: &Attributes<'_>) -> Option<&str> {
-        let policy = self.uncredited();
+        let policy = self.underlying();
         let may_be_assigned = policy.runtime.is_some() || policy.rows.is_some();
         if !may_be_assigned
             || name != "tier"

@@ -13,9 +13,11 @@ pub use algorithms::{Algorithm, AlgorithmKind};
 pub use attributes::{Attributes, attribute};
 pub use budget::{CheckBudget, MatchBudget};
 pub use canary::SHARE_ALL;
-pub use columns::spelled_as;
+pub use columns::{resembled_column, spelled_as};
 pub use compiled::{IPV6_PREFIX, Policy};
 pub use condition::Condition;
+pub use contract::AppliedLimit;
+pub use credential::{API_KEY, BEARER, credential_forms, split_credential};
 pub use definition::PolicyDefinition;
 #[cfg(feature = "parse")]
 pub use descriptors::{DescriptorDocument, DescriptorTable, Located};
@@ -23,7 +25,7 @@ pub use descriptors::{
     DescriptorEntry, DescriptorMatch, DescriptorRule, DescriptorSettings, Descriptors, Domain,
     DomainSettings, Rate, TimeUnit,
 };
-pub use directory::{DirectoryOutline, ROW_QUOTAS, is_valid_date, row_quotas};
+pub use directory::{CUSTOMER, DirectoryOutline, Lookup, QUOTA_PREFIX, is_valid_date};
 pub use discard::BilledCount;
 pub use enforcement::Enforcement;
 pub use error::PolicyError;
@@ -57,7 +59,7 @@ pub use units::{Costs, UnknownUnit, cost_in};
 pub use until::{MAX_EXPIRY_DELAY, Until};
 pub use warnings::likely_attribute;
 
-use attributes::canonical_value;
+use attributes::{canonical_value, matched_value};
 use compiled::Origin;
 use quotas::AdjustedLimit;
 
@@ -72,6 +74,8 @@ mod canary;
 mod columns;
 mod compiled;
 mod condition;
+mod contract;
+mod credential;
 mod credit;
 mod definition;
 mod descriptors;

@@ -9,7 +9,7 @@ use alloc::{boxed::Box, vec::Vec};
 use hashbrown::HashMap;
 
 use super::{
-    Attributes, Condition, FoldedRoute, IpNetwork, ValuePattern, canonical_value,
+    Attributes, Condition, FoldedRoute, IpNetwork, ValuePattern, canonical_value, matched_value,
     network::NetworkMap, parse_address,
 };
 
@@ -99,7 +99,7 @@ impl MatchIndex {
     ) {
         for (name, value) in attributes.iter().filter(|_| !self.by_attribute.is_empty()) {
             let Some(values) = self.by_attribute.get(*name) else { continue };
-            values.visit(canonical_value(name, value), &mut visit);
+            values.visit(matched_value(name, canonical_value(name, value)), &mut visit);
         }
         for path in folded_paths {
             let Some(values) = self.by_attribute.get("route") else { break };

@@ -10,7 +10,7 @@ use prefix_trie::joint::JointPrefixSet;
 use tidegate_model::ids::{CallerHasher, Secret};
 
 use crate::{
-    Glob, IpNetwork, MatchBudget,
+    API_KEY, Glob, IpNetwork, MatchBudget, split_credential,
     folding::{Reading, fold_case},
     host::normal_pattern,
     network::parse_address,
@@ -110,8 +110,8 @@ impl Patterns {
         Self::for_attribute("", all, ignores_case, name)
     }
 
-    /// Like [`new`](Self::new), but patterns for `route` also get their percent-encoded and folded forms, and
-    /// those for `host` their normal form.
+    /// Like [`new`](Self::new), but patterns for `route` also get their percent-encoded and folded forms, those
+    /// for `host` their normal form, and those for a credential lose their scheme.
     pub(super) fn for_attribute(
         attribute: &str,
         mut all: Vec<ValuePattern>,
@@ -128,6 +128,14 @@ impl Patterns {
             let normal = all.iter().filter_map(|pattern| normal_pattern(pattern.glob()?));
             let normal: Vec<_> = normal.map(ValuePattern::Glob).collect();
             all.extend(normal);
+        } else if attribute == API_KEY {
+            for pattern in &mut all {
+                if let Some((Some(_), key)) = pattern.glob().map(|it| split_credential(it.as_str()))
+                    && let Ok(glob) = Glob::parse(key)
+                {
+                    *pattern = ValuePattern::Glob(glob);
+                }
+            }
         }
 
         let mut hasher = CallerHasher::new(&Secret([0; 16])).number(ignores_case.into());

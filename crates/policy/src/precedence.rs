@@ -1,14 +1,14 @@
-//! The precedence rule, applied per limit: any block, then run-time overrides, file overrides, the client's rows,
-//! the tier and the default. A raise then lifts the result to at least its own quota. The tier's `overage` applies
+//! The precedence rule, applied per limit: any block, then run-time overrides, file overrides, the client's row,
+//! the customer's contract, the tier and the default. A raise then lifts the result to at least its own quota. The tier's `overage` applies
 //! to whichever quota wins, except a block.
 //!
 //! Each reading of a [folded route](super::folding) is resolved on its own, and the smallest quota applies.
 
-use alloc::vec::Vec;
+use alloc::{borrow::Cow, vec::Vec};
 
 use super::{
-    Adjustment, Adjustments, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA, MatchBudget,
-    OnStoreFailure, Policy, QuotaSource, Tier, Until, folding::Reading,
+    Adjustment, Adjustments, AppliedLimit, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA, MatchBudget,
+    OnStoreFailure, Policy, QuotaSource, Tier, Until, contract::{Contract, Contracts}, folding::Reading,
 };
 
 /// How many overrides that end one after another a retry time allows for.
@@ -19,8 +19,9 @@ pub(super) struct QuotaSources<'a> {
     policy: &'a Policy,
     /// The matching overrides, in order of precedence.
     overrides: Vec<(&'a Adjustments, QuotaSource<'a>)>,
-    /// The quotas of the client's row in the table, and then in the customer directory.
-    rows: [Option<&'a Adjustments>; 2],
+    /// The quotas of the client's row in the table.
+    row: Option<&'a Adjustments>,
+    contracts: Contracts,
     pub(super) tier: Option<&'a Tier>,
     /// Whether the tier comes from a run-time override or a row, rather than from the request.
     is_tier_assigned: bool,
@@ -34,17 +35,28 @@ const fn is_raise(source: QuotaSource<'_>) -> bool {
     matches!(source, QuotaSource::Runtime(entry) if entry.is_raise)
 }
 
+/// The limit that applies to a request, or `None` if it is unlimited, and the source of its quota.
+type Resolution<'a> = (Option<AppliedLimit>, QuotaSource<'a>);
+
+/// How `quotas` change the limit at `index`, if they do.
+#[inline]
+fn change_by<'a>(quotas: &Adjustments, index: usize, source: QuotaSource<'a>) -> Option<Resolution<'a>> {
+    Some(match quotas.of(index)? {
+        Adjustment::Quota(adjusted) => (Some((adjusted as usize).into()), source),
+        Adjustment::Unlimited => (None, source),
+    })
+}
+
 impl<'a> QuotaSources<'a> {
-    /// Returns the index of the limit that applies in place of the one at `index`, or `None` if the request is
-    /// unlimited, along with the source of its quota.
+    /// Resolves the limit at `index`.
     #[inline]
-    pub(super) fn resolve(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
+    pub(super) fn resolve(&self, index: usize) -> Resolution<'a> {
         let as_sent = self.resolve_reading(index);
         if self.folded.is_empty() {
             return as_sent;
         }
-        let size = |applied: Option<usize>| {
-            let limit = applied.map(|at| self.policy.limit(at));
+        let size = |applied: Option<AppliedLimit>| {
+            let limit = applied.map(|applied| self.policy.applied(applied));
             limit.map_or((u64::MAX, u64::MAX), |limit| (limit.ceiling(), limit.quota))
         };
         let folded = self.folded.iter().map(|sources| sources.resolve_reading(index));
@@ -53,16 +65,25 @@ impl<'a> QuotaSources<'a> {
     }
 
     #[inline]
-    fn resolve_reading(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
+    fn resolve_reading(&self, index: usize) -> Resolution<'a> {
         let (applied, source) = self.resolve_quota(index);
-        let Some(at) = applied.filter(|_| self.allows_overage(index)) else {
-            return (applied, source);
-        };
         // A plan may include no units at all.
         let is_of_plan = matches!(source, QuotaSource::Limit | QuotaSource::Tier(_));
-        let is_blocked = self.policy.limit(at).quota == 0 && !is_of_plan;
-        let overage = self.policy.variant(at, Enforcement::Overage).filter(|_| !is_blocked);
+        let Some(capped) = applied.filter(|_| self.allows_overage(index) && (is_of_plan || !self.is_zero(applied))) else {
+            return (applied, source);
+        };
+
+        let enforcement = Enforcement::Overage;
+        let overage = match capped.contract {
+            Some(contract) => Some(AppliedLimit { contract: Some(Contract { enforcement, ..contract }), ..capped }),
+            None => self.policy.variant(capped.index, enforcement).map(AppliedLimit::from),
+        };
         (overage.or(applied), source)
+    }
+
+    #[inline]
+    fn is_zero(&self, applied: Option<AppliedLimit>) -> bool {
+        applied.is_some_and(|applied| self.policy.quota_of(applied) == 0)
     }
 
     /// Whether the tier lets its callers exceed the limit at `index`.
@@ -72,66 +93,49 @@ impl<'a> QuotaSources<'a> {
     }
 
     #[inline]
-    fn resolve_quota(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
+    fn resolve_quota(&self, index: usize) -> Resolution<'a> {
         let (applied, source) = self.resolve_without_raises(index);
-        let Some(limit) = applied.map(|at| self.policy.limit(at)) else { return (None, source) };
-        let is_blocked = limit.quota == 0 && !matches!(source, QuotaSource::Tier(_));
+        let is_blocked = || self.is_zero(applied) && !matches!(source, QuotaSource::Tier(_));
+        let raise = self.raise(index).filter(|_| !is_blocked());
+        let Some((usual, raise)) = applied.zip(raise) else { return (applied, source) };
+
         // A bucket's burst scales with a raise, and may then be smaller than one that an override has set.
-        let is_larger =
-            |raised: &Limit| raised.quota > limit.quota && raised.capacity() >= limit.capacity();
-        match self.raise(index).filter(|_| !is_blocked) {
-            Some((raised, source)) if raised.is_none_or(|at| is_larger(self.policy.limit(at))) => {
-                (raised, source)
-            }
-            _ => (applied, source),
-        }
+        let limit = self.policy.applied(usual);
+        let is_larger = raise.0.map(|raised| self.policy.limit(raised.index)).is_none_or(|raised| {
+            raised.quota > limit.quota && raised.capacity() >= limit.capacity()
+        });
+        if is_larger { raise } else { (applied, source) }
     }
 
     /// The largest raise of the limit at `index`, among those that no newer quota has superseded.
     #[inline]
-    fn raise(&self, index: usize) -> Option<(Option<usize>, QuotaSource<'a>)> {
-        let changes =
-            self.overrides.iter().filter_map(|(quotas, source)| Some((quotas.of(index)?, *source)));
-        let raises =
-            changes.take_while(|(_, source)| is_raise(*source)).map(
-                |(change, source)| match change {
-                    Adjustment::Quota(raised) => (Some(raised as usize), source),
-                    Adjustment::Unlimited => (None, source),
-                },
-            );
-        raises.max_by_key(|(raised, _)| raised.map_or(u64::MAX, |at| self.policy.limit(at).quota))
+    fn raise(&self, index: usize) -> Option<Resolution<'a>> {
+        let changes = self.overrides.iter().filter_map(|(quotas, source)| change_by(quotas, index, *source));
+        let raises = changes.take_while(|(_, source)| is_raise(*source));
+        raises.max_by_key(|(raised, _)| raised.map_or(u64::MAX, |it| self.policy.quota_of(it)))
     }
 
     /// The least quota that a raise grants under the limit at `index`: 0 without one, and above every quota if it is
     /// unlimited.
     pub(super) fn least_quota(&self, index: usize) -> u64 {
         self.raise(index)
-            .map_or(0, |(raised, _)| raised.map_or(MAX_QUOTA + 1, |at| self.policy.limit(at).quota))
+            .map_or(0, |(raised, _)| raised.map_or(MAX_QUOTA + 1, |it| self.policy.quota_of(it)))
     }
 
     #[inline]
-    fn resolve_without_raises(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
-        let [of_table, of_directory] = self.rows;
-        let of_table = of_table.map(|row| (row, QuotaSource::Row));
-        let of_directory = of_directory.map(|row| (row, QuotaSource::Directory));
+    fn resolve_without_raises(&self, index: usize) -> Resolution<'a> {
+        let overrides = self.overrides.iter().filter(|(_, source)| !is_raise(*source));
+        let of_overrides = overrides.filter_map(|(quotas, source)| change_by(quotas, index, *source));
+        let of_row = self.row.and_then(|row| change_by(row, index, QuotaSource::Row));
+        let contract = self.contracts.iter().find(|(of, _)| *of == index);
+        let of_contract = contract.map(|(_, applied)| (*applied, QuotaSource::Directory));
         // A tier's quota of 0 is not a block: it leaves a feature out of a plan, and an override may grant it.
-        let tier = || {
-            self.tier.and_then(|tier| Some((tier.quotas.of(index)?, QuotaSource::Tier(&tier.name))))
-        };
-        let sources = self
-            .overrides
-            .iter()
-            .copied()
-            .filter(|(_, source)| !is_raise(*source))
-            .chain(of_table)
-            .chain(of_directory);
-        let changes = sources.filter_map(|(quotas, source)| Some((quotas.of(index)?, source)));
+        let of_tier = || self.tier.and_then(|tier| change_by(&tier.quotas, index, QuotaSource::Tier(&tier.name)));
+
         // Among equal keys, the first wins.
-        match changes.min_by_key(|(change, _)| !self.policy.is_block(*change)).or_else(tier) {
-            None => (Some(index), QuotaSource::Limit),
-            Some((Adjustment::Quota(adjusted), source)) => (Some(adjusted as usize), source),
-            Some((Adjustment::Unlimited, source)) => (None, source),
-        }
+        let changes = of_overrides.chain(of_row).chain(of_contract);
+        let first = changes.min_by_key(|(applied, _)| !self.is_zero(*applied));
+        first.or_else(of_tier).unwrap_or((Some(index.into()), QuotaSource::Limit))
     }
 
     /// Whether the quota of the limit at `index` takes precedence over one that the request supplies.
@@ -141,7 +145,7 @@ impl<'a> QuotaSources<'a> {
             || self.resolve(index).0 != self.resolve_reading(index).0
             || self.least_quota(index) > MAX_QUOTA
             || !matches!(source, QuotaSource::Limit | QuotaSource::Tier(_))
-            || applied.is_some_and(|applied| self.policy.limit(applied).quota == 0)
+            || self.is_zero(applied)
     }
 }
 
@@ -206,7 +210,8 @@ impl Policy {
         QuotaSources {
             policy: self,
             overrides,
-            rows: [row.map(|row| &row.quotas), self.contract(attributes)],
+            row: row.map(|row| &row.quotas),
+            contracts: self.contracts(attributes),
             tier: assigned.map(|index| &self.tiers[index]).or_else(|| self.tier(attributes)),
             is_tier_assigned: assigned.is_some(),
             first_end: row_end.map_or(first_end, |end| end.min(first_end)),
@@ -220,7 +225,7 @@ impl Policy {
         &self,
         attributes: &Attributes<'_>,
         limit: &Limit,
-    ) -> Vec<(Until, Option<&Limit>)> {
+    ) -> Vec<(Until, Option<Cow<'_, Limit>>)> {
         let has_overrides =
             self.runtime.is_some() || self.rows.is_some() || !self.overrides.is_empty();
         let Some(index) = self.limits.iter().position(|own| has_overrides && own.id == limit.id)
@@ -232,7 +237,7 @@ impl Policy {
         let mut upcoming = Vec::new();
         while end != Until::NEVER && upcoming.len() < MAX_ENDS {
             let sources = self.quota_sources_at(attributes, end, budget);
-            upcoming.push((end, sources.resolve(index).0.map(|at| self.limit(at))));
+            upcoming.push((end, sources.resolve(index).0.map(|applied| self.applied(applied))));
             end = sources.first_end;
         }
         upcoming

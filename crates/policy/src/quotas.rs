@@ -114,6 +114,11 @@ impl Limit {
         quota: u64,
         burst: Option<u64>,
     ) -> Result<Self, QuotaError> {
+        Ok(Self { quota, algorithm: self.algorithm_for(quota, burst)?, ..self.clone() })
+    }
+
+    /// The limit's algorithm, sized for another quota.
+    pub(super) fn algorithm_for(&self, quota: u64, burst: Option<u64>) -> Result<Algorithm, QuotaError> {
         self.algorithm.check_quota(quota)?;
         let adjusted = |bucket: Bucket| {
             if quota == 0 {
@@ -126,14 +131,13 @@ impl Limit {
             let new = new.map(|new| Bucket { shapes: bucket.shapes, ..new });
             new.ok_or(QuotaError::InexactBucket { burst })
         };
-        let algorithm = match self.algorithm {
+        Ok(match self.algorithm {
             Algorithm::TokenBucket(bucket) => Algorithm::TokenBucket(adjusted(bucket)?),
             Algorithm::LeakyBucket(bucket) => Algorithm::LeakyBucket(adjusted(bucket)?),
             Algorithm::FixedWindow
             | Algorithm::SlidingWindow
             | Algorithm::SlidingLog
             | Algorithm::Concurrency => self.algorithm,
-        };
-        Ok(Self { quota, algorithm, ..self.clone() })
+        })
     }
 }

@@ -3,7 +3,8 @@
 use alloc::{borrow::Cow, boxed::Box, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, attribute,
+    API_KEY, Algorithm, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, attribute,
+    credential::counted_credential,
     folding::{Reading, segments, without_parameters},
     glob::parameter_name,
 };
@@ -52,6 +53,8 @@ impl Policy {
             without_parameters(value).into()
         } else if name == "route" {
             FoldedRoute::new(value).into_path().unwrap_or(Cow::Borrowed(value))
+        } else if name == API_KEY {
+            counted_credential(value)
         } else {
             value.into()
         })

@@ -162,7 +162,10 @@ impl Policy {
     }
 
     fn row<'a>(&self, rows: &'a PolicyRows, attributes: &Attributes<'_>) -> Option<&'a StoredRow> {
-        self.row_of(rows, attribute(attributes, self.client_attribute()?)?)
+        let name = self.client_attribute()?;
+        let client = attribute(attributes, name)?;
+        let mut forms = (name == crate::API_KEY).then(|| crate::credential_forms(client)).into_iter().flatten();
+        self.row_of(rows, client).or_else(|| forms.find_map(|form| self.row_of(rows, &form)))
     }
 
     /// A row under the policy's name takes precedence over one under its `id`.

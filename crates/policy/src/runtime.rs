@@ -8,7 +8,7 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use hashbrown::{HashMap, HashTable};
 
 use super::{
-    Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet,
+    API_KEY, credential_forms, Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet,
     RowError, Until, canonical_value, counted_address, error::QuotedText,
     folding::without_parameters, network::NetworkMap, parse_address, quotas::Terms,
     suggest::choices,
@@ -127,6 +127,11 @@ impl PartialEq for OverrideTable {
 impl Eq for OverrideTable {}
 
 impl OverrideTable {
+    /// The attributes that its entries select by.
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        self.index.keys().map(|name| &**name)
+    }
+
     fn add(&mut self, index: usize, selector: &Selector) {
         let values = self.index.entry(selector.attribute.clone()).or_default();
         let hash_of = |index: &usize| self.entries[*index].selector.hash[0];
@@ -146,12 +151,20 @@ impl OverrideTable {
         let mut indices: Vec<usize> = Vec::new();
         for (name, value) in attributes {
             let Some(values) = self.index.get(name) else { continue };
-            // Hashing about 8 bytes costs one step.
-            if !values.is_empty() && budget.spend(value.len() / 8) {
-                let hash = hash(&self.secret, self.ipv6_prefix, name, value);
-                let is_selected = |index: &&usize| self.entries[**index].selector.hash == hash;
-                indices.extend(values.iter_hash(hash[0]).filter(is_selected));
+            let mut select = |value: &str| {
+                // Hashing about 8 bytes costs one step.
+                if !values.is_empty() && budget.spend(value.len() / 8) {
+                    let hash = hash(&self.secret, self.ipv6_prefix, name, value);
+                    let is_selected = |index: &&usize| self.entries[**index].selector.hash == hash;
+                    indices.extend(values.iter_hash(hash[0]).filter(is_selected));
+                }
+            };
+            // A stored hash does not show whether its key had a scheme.
+            if name == API_KEY {
+                credential_forms(value).filter(|form| form != value).for_each(|form| select(&form));
             }
+            select(value);
+
             if name == "ip"
                 && !self.networks.is_empty()
                 && let Some(address) = parse_address(value)
@@ -169,7 +182,7 @@ impl OverrideTable {
 /// The run-time overrides as they apply to one policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuntimeOverrides {
-    table: Arc<OverrideTable>,
+    pub(super) table: Arc<OverrideTable>,
     /// The terms of the valid entries that name this policy, by index. Those with the same effect share them.
     terms: HashMap<usize, Arc<Terms>>,
 }

@@ -152,13 +152,13 @@ impl PolicySet {
     }
 
     /// Returns the policy and index of the limit with this ID, quota and [ceiling](Limit::ceiling). Falls back to the
-    /// largest ceiling, and then to the default limit.
+    /// largest ceiling, then to a contract with this quota, and then to the default limit.
     pub fn find(
         &self,
         id: LimitId,
         quota: u64,
         capacity: Option<u64>,
-    ) -> Option<(&Arc<Policy>, usize)> {
+    ) -> Option<(Arc<Policy>, usize)> {
         let exact = |quota, capacity| {
             self.positions
                 .binary_search_by_key(&(id, quota, capacity), |at| (at.id, at.quota, at.capacity))
@@ -167,8 +167,16 @@ impl PolicySet {
         };
         let usual = || self.limit(id).and_then(|(_, limit)| exact(limit.quota, limit.ceiling()));
         let position = capacity.and_then(|capacity| exact(quota, capacity));
-        let position = position.or_else(|| self.position_of(id, quota)).or_else(usual)?;
-        Some((self.policy_at(position)?, position.limit))
+        let configured = position.or_else(|| self.position_of(id, quota));
+        let position = configured.or_else(usual)?;
+
+        let policy = self.policy_at(position)?;
+        let may_be_contract = configured.is_none() && policy.takes_contracts();
+        let contract = policy.contract(position.limit, quota).filter(|_| may_be_contract);
+        Some(match contract.and_then(|contract| policy.for_contract(contract)) {
+            Some(own) => (own, 0),
+            None => (Arc::clone(policy), position.limit),
+        })
     }
 
     fn position_of(&self, id: LimitId, quota: u64) -> Option<&LimitPosition> {

@@ -18,6 +18,7 @@ pub struct CsvReader<R> {
     header_line: u64,
     /// The header's fields, including the unnamed ones at its end.
     saved_width: usize,
+    delimiter: u8,
 }
 
 /// A row with at least one value.
@@ -36,7 +37,8 @@ impl<R: BufRead> CsvReader<R> {
         text.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         let is_row = |line: &&[u8]| !line.trim_ascii().is_empty();
         let first = head.split(|byte| is_line_break(*byte)).find(is_row).unwrap_or_default();
-        // The last one wins a tie.
+        // Excel reads the delimiter from a line such as `sep=;`, in which it is the only one. The last one wins a tie.
+        let names_delimiter = matches!(first.trim_ascii_start(), [b's', b'e', b'p', b'=', ..]);
         let delimiter = (*b"\t;,")
             .into_iter()
             .max_by_key(|delimiter| first.split(|byte| byte == delimiter).count())
@@ -51,9 +53,13 @@ impl<R: BufRead> CsvReader<R> {
                 line: 0,
                 last: b'\n',
                 row: (0, 0),
+                is_quoted: false,
             });
         let record = StringRecord::new();
-        let mut csv = Self { reader, record, header: Vec::new(), header_line: 1, saved_width: 0 };
+        let mut csv = Self { reader, record, header: Vec::new(), header_line: 1, saved_width: 0, delimiter };
+        if names_delimiter {
+            csv.next_row()?;
+        }
 
         if let Some(CsvRow { line, fields }) = csv.next_row()? {
             let mut header: Vec<_> = fields.iter().map(|name| name.trim().to_owned()).collect();
@@ -74,6 +80,11 @@ impl<R: BufRead> CsvReader<R> {
         self.header_line
     }
 
+    /// The byte between fields.
+    pub const fn delimiter(&self) -> u8 {
+        self.delimiter
+    }
+
     /// Finds a column in any letter case. Fails if several have this name.
     pub fn column(&self, name: &str) -> io::Result<Option<usize>> {
         let mut found =
@@ -89,7 +100,8 @@ impl<R: BufRead> CsvReader<R> {
     /// Reads the next row that has a value.
     pub fn next_row(&mut self) -> io::Result<Option<CsvRow<'_>>> {
         loop {
-            self.reader.get_mut().row = (self.reader.get_ref().line, 0);
+            let feed = self.reader.get_mut();
+            (feed.row, feed.is_quoted) = ((feed.line, 0), false);
             let has_row = self.reader.read_record(&mut self.record).map_err(|error| {
                 let kind = match error.kind() {
                     csv::ErrorKind::Io(cause) => cause.kind(),
@@ -112,7 +124,13 @@ impl<R: BufRead> CsvReader<R> {
             fields.truncate(width);
         }
         let later_lines = self.record.as_slice().lines().count() as u64 - 1;
-        Ok(Some(CsvRow { line: self.reader.get_ref().line - later_lines, fields }))
+        let line = self.reader.get_ref().line - later_lines;
+        // The rows after an unclosed quote would silently become a part of its value.
+        if later_lines > 0 && self.reader.get_ref().is_quoted {
+            let message = format!("line {line} has a value that never ends: close its quotes");
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
+        }
+        Ok(Some(CsvRow { line, fields }))
     }
 
     /// Whether the text so far ends with a line break. Only that shows that a file's last value is whole.
@@ -133,6 +151,8 @@ struct LineFeed<R> {
     last: u8,
     /// The line on which the previous row ended, and the bytes since.
     row: (u64, usize),
+    /// Whether those bytes have an odd number of quotes.
+    is_quoted: bool,
 }
 
 impl<R: BufRead> Read for LineFeed<R> {
@@ -142,6 +162,7 @@ impl<R: BufRead> Read for LineFeed<R> {
         let length = line.read(into)?;
         self.text.consume(length);
 
+        self.is_quoted ^= into[..length].iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"'));
         self.row.1 += length;
         if self.row.1 > MAX_ROW_BYTES {
             let message = format!(
@@ -195,8 +216,19 @@ mod tests {
 
     #[test]
     fn a_row_is_on_the_line_where_it_begins() {
-        let found = rows("customer,used\r\n\"a\r\nb\",1\r\nc,\"2\r\nd,3\r\n").unwrap();
+        let found = rows("customer,used\r\n\"a\r\nb\",1\r\nc,\"2\r\n3\"\r\n").unwrap();
         assert_eq!(found.iter().map(|row| row.0).collect::<Vec<_>>(), [2, 4]);
+    }
+
+    #[test]
+    fn a_first_line_may_name_the_delimiter() {
+        assert_eq!(rows("sep=;\ncustomer;used\na,b,c;1\n").unwrap(), [(3, "a,b,c".into(), "1".into())]);
+    }
+
+    #[test]
+    fn a_quote_that_swallows_rows_is_refused() {
+        let error = rows("customer,used\n5\" disks,1\nc,\"2\nd,3\n").unwrap_err();
+        assert!(error.to_string().contains("line 3 has a value that never ends"), "{error}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub use csv_reader::{CsvReader, CsvRow};
 pub use decode::{TextReader, decode, open, read};
 pub use terminal::{changes_layout, printable};
 
+pub mod cell;
 mod csv_reader;
 mod decode;
 mod terminal;

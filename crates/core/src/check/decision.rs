@@ -30,6 +30,8 @@ pub enum Reason {
     TooManyReservations,
     /// A tier or an override sets a limit's quota to 0, which denies all of the caller's requests.
     Blocked,
+    /// The request's key is not in the customer directory, and a policy needs its row.
+    UnknownKey,
     /// The caller has exceeded a limit with `ban`, and the ban has not ended.
     Banned,
     /// The store was unavailable; the policies' `on_store_failure` decided.
@@ -50,6 +52,7 @@ impl Reason {
             Self::MaxReserve => "max_reserve",
             Self::TooManyReservations => "too_many_reservations",
             Self::Blocked => "blocked",
+            Self::UnknownKey => "unknown_key",
             Self::Banned => "banned",
             Self::StoreUnavailable => "store_unavailable",
             Self::Overload => "overload",

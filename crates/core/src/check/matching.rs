@@ -10,7 +10,7 @@ use super::{
 use crate::{
     ids::{Key, LimitId, Secret},
     policy::{
-        Algorithm, Attributes, CheckBudget, FoldedRoute, Limit, OnStoreFailure, Policy, PolicySet,
+        Algorithm, AppliedLimit, Attributes, CheckBudget, FoldedRoute, Limit, OnStoreFailure, Policy, PolicySet,
     },
 };
 
@@ -261,12 +261,12 @@ struct SubjectPlanner<'a> {
 }
 
 impl SubjectPlanner<'_> {
-    /// Adds the limits of a matching policy, given by their indices, and their bans.
+    /// Adds the limits of a matching policy, and their bans.
     #[inline]
     fn add_policy(
         &mut self,
         policy: &Arc<Policy>,
-        limits: impl Iterator<Item = usize>,
+        limits: impl Iterator<Item = AppliedLimit>,
         factor: u32,
     ) {
         let Self { secret, attributes, cost, .. } = *self;
@@ -285,9 +285,11 @@ impl SubjectPlanner<'_> {
         };
 
         let mut applying = 0;
-        for index in limits {
+        for applied in limits {
             applying += 1;
-            let ban = policy.ban_of(index);
+            let contract = policy.for_contract(applied);
+            let (owner, index) = contract.as_ref().map_or((policy, applied.index), |own| (own, 0));
+            let ban = policy.ban_of(applied.index).filter(|_| owner.limit(index).ban.is_some());
             let has_slot = if policy.shadow {
                 self.planned.len() < MAX_LIMITS
             } else {
@@ -299,7 +301,7 @@ impl SubjectPlanner<'_> {
                 continue;
             }
 
-            if self.add(policy, plan(policy, index, cost))
+            if self.add(policy, plan(owner, index, cost))
                 && let Some((bans, index)) = ban
             {
                 // A cost of 0 needs capacity for one unit, and charges nothing.

@@ -1,4 +1,4 @@
-//! Denials by overrides: blocks without a policy, and retry times that allow for the end of an override.
+//! Denials that need no count: blocks without a policy and unknown keys. Also retry times that allow for the end of an override.
 
 use alloc::vec::Vec;
 
@@ -14,10 +14,10 @@ fn remaining(blocks: &[&RuntimeOverride], now: ClusterTime) -> Option<Micros> {
 }
 
 impl Decision {
-    /// Denies a check that a block without a policy matches, and counts the match. This comes before any policy, and
-    /// needs no store.
+    /// Denies a check that has an unknown key, or that a block without a policy matches, and counts the match. This
+    /// comes before any limit, and needs no store.
     #[inline]
-    pub fn of_global_blocks(
+    pub fn before_limits(
         policies: &PolicySet,
         subjects: &[CheckSubject<'_>],
         now: impl FnOnce() -> ClusterTime,
@@ -27,7 +27,9 @@ impl Decision {
             .flat_map(|subject| policies.global_blocks(subject.attributes))
             .collect();
         if blocks.is_empty() {
-            return None;
+            let is_unknown = subjects.iter().any(|it| policies.denies_unknown_key(it.attributes));
+            let reason = Some(Reason::UnknownKey);
+            return is_unknown.then(|| Self { allowed: false, reason, ..Self::unlimited() });
         }
         let now = now();
         for block in &blocks {
@@ -68,13 +70,13 @@ impl Decision {
             let Some(subject) = subjects.get(verdict.subjects.first().copied().unwrap_or(0)) else {
                 continue;
             };
-            let (policy, _) = verdict.policy.without_credit(verdict.index);
+            let policy = verdict.policy.underlying();
             // The policy of a request's own limit has no overrides.
             let whole = policy
                 .of_request()
                 .as_ref()
                 .and_then(|_| policies.by_id(&policy.id))
-                .unwrap_or(policy);
+                .map_or(policy, |whole| whole);
             let blocks = if verdict.limit().quota == 0 {
                 whole.blocks(subject.attributes)
             } else {
@@ -111,9 +113,9 @@ fn wait_for_override(
     attributes: &Attributes<'_>,
     now: ClusterTime,
 ) -> Option<Micros> {
-    let (policy, index) = verdict.policy.without_credit(verdict.index);
+    let policy = verdict.policy.underlying();
     let needed = verdict.cost.max(1);
-    let waits = policy.upcoming_limits(attributes, policy.limit(index)).into_iter().filter_map(
+    let waits = policy.upcoming_limits(attributes, verdict.limit()).into_iter().filter_map(
         |(end, limit)| {
             let wait = end.remaining(now)?;
             match limit.map(|limit| limit.ceiling().saturating_add(verdict.policy.credit())) {

@@ -5,7 +5,7 @@
 //! window
 //! are one [`Limit`] with several quotas, and the descriptor's entries are the caller.
 
-use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
+use alloc::{collections::BTreeSet, boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
 use super::{
     Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Policy, PolicyDefinition, Scope,
@@ -89,6 +89,15 @@ impl Descriptors {
     /// Whether there is no domain.
     pub fn is_empty(&self) -> bool {
         self.domains.is_empty()
+    }
+
+    /// The keys of all descriptors.
+    pub(crate) fn keys(&self) -> BTreeSet<&str> {
+        let mut keys = BTreeSet::new();
+        for domain in &self.domains {
+            domain.root.visit(&mut Vec::new(), &mut |path| keys.extend(path.last().map(|node| &*node.key)));
+        }
+        keys
     }
 
     /// The domain of this name.

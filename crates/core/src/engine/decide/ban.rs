@@ -36,7 +36,7 @@ pub(crate) fn begin<L: LockFamily>(
                 verdict.used.saturating_sub(held.saturating_add(refunded)) + needed > capacity
             };
             let could_pass = needed <= capacity;
-            let (policy, _) = verdict.policy.without_credit(verdict.index);
+            let policy = verdict.policy.underlying();
             !verdict.allowed
                 && could_pass
                 && limits[at].is_ban_of(verdict)

@@ -65,6 +65,31 @@ impl<L: LockFamily> Engine<L> {
         CheckPlan::Send(command, pending)
     }
 
+    /// Plans a command that charges nothing, and gets [`Repeated`](crate::store::StoreReply::Repeated) if the store has
+    /// admitted this check or report under its idempotency key. Returns `None` if it has no key or no limit.
+    pub fn plan_attempt_lookup(
+        &self,
+        CheckLimits { planned, .. }: CheckLimits,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> Option<StoreCommand> {
+        let (name, _) = options.idempotency_key?;
+        // The key is stored with the first limit's record.
+        let first = planned.into_iter().find(|plan| {
+            let skips_slots = purpose == Purpose::Report;
+            !(skips_slots && plan.limit().algorithm == Algorithm::Concurrency)
+        })?;
+        let mut pending =
+            PendingCheck { reserve: options.reserve, ..PendingCheck::new(purpose, [first].into(), now) };
+        let key = idempotency_of(name, Micros::ZERO, 0, secret, subjects, options, &pending);
+
+        (pending.purpose, pending.idempotency) = (Purpose::Usage, Some(key));
+        Some(self.build_command(&mut pending, now, None))
+    }
+
     /// Counts billed units that a retry has left out, because its first attempt may have charged them.
     pub fn count_doubtful_retry(&self, units: u64) {
         self.node.count_uncertain(units);

@@ -43,7 +43,7 @@ impl Limiter {
             let policies = inner.policies.load();
             let time = || inner.engine.cluster_time(now);
             if check.request.is_some()
-                && let Some(denial) = Decision::of_global_blocks(&policies, subjects, time)
+                && let Some(denial) = Decision::before_limits(&policies, subjects, time)
             {
                 return Ok(denial.into());
             }

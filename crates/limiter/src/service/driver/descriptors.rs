@@ -130,7 +130,7 @@ impl Limiter {
     ) -> Result<Decision, CheckError> {
         let now = self.0.clock.now();
         let time = || self.0.engine.cluster_time(now);
-        if let Some(denial) = Decision::of_global_blocks(&self.policies(), subjects, time) {
+        if let Some(denial) = Decision::before_limits(&self.policies(), subjects, time) {
             return Ok(denial);
         }
 

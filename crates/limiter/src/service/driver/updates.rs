@@ -36,7 +36,7 @@ impl Limiter {
         self.wait_for_labels([&response.decision], ended, inner.deadline).await;
         // The usage has happened, so it is charged. But adapters also use the response to decide a request.
         if let Some(denial) =
-            Decision::of_global_blocks(&policies, &[subject], || self.cluster_time())
+            Decision::before_limits(&policies, &[subject], || self.cluster_time())
         {
             let degraded = response.decision.degraded;
             response.decision = denial;

@@ -97,7 +97,7 @@ fn explanations_name_where_a_quota_comes_from() {
     assert_eq!(explained[0].identity, [("tenant", "acme".into())]);
     let [burst, hourly] = &explained[0].limits[..] else { panic!("two limits") };
     assert_eq!(burst.source, QuotaSource::Tier("premium"));
-    assert_eq!((hourly.source, hourly.applied), (QuotaSource::Override(1), None));
+    assert_eq!((hourly.source, hourly.applied.as_deref()), (QuotaSource::Override(1), None));
 }
 
 #[test]

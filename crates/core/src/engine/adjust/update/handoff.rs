@@ -79,12 +79,12 @@ impl HandoffLimit {
 
     pub(super) fn resolve(&self, policies: &PolicySet) -> Option<PlannedLimit> {
         let requested = self.request_limit.as_ref().and_then(|limit| policies.resolve_again(limit));
-        let (policy, index) = match &requested {
+        let (policy, index) = match requested {
             Some(policy) if policy.limit(0).id == self.key.limit => (policy, 0),
             _ => policies.find(self.key.limit, self.quota, None)?,
         };
 
-        let plan = PlannedLimit::new(policy, index, self.key.caller, false, self.cost);
+        let plan = PlannedLimit::new(&policy, index, self.key.caller, false, self.cost);
         Some(PlannedLimit { window_id: self.window_id, ..plan })
     }
 }
