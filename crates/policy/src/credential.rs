@@ -31,10 +31,11 @@ pub(crate) fn counted_credential(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The texts by which an operator may have named a credential: its key, and the key after each scheme.
+/// The texts by which an operator may have named a credential: its key, as a bearer token, and as it is counted.
 pub fn credential_forms(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
-    let (_, key) = split_credential(text);
-    [key.into()].into_iter().chain(SCHEMES.iter().map(move |scheme| format!("{scheme} {key}").into()))
+    let (scheme, key) = split_credential(text);
+    let schemes = [BEARER].into_iter().chain(scheme.filter(|scheme| *scheme != BEARER));
+    [key.into()].into_iter().chain(schemes.map(move |scheme| format!("{scheme} {key}").into()))
 }
 
 #[cfg(test)]
@@ -59,7 +60,7 @@ mod tests {
 
     #[test]
     fn overrides_and_blocks_take_a_key_in_any_form() {
-        for named in ["k", "Bearer k", "Token k"] {
+        for named in ["k", "Bearer k"] {
             let set = policies(named);
             let block = RuntimeOverride {
                 selector: set.selector(&SECRET, "api_key", named),

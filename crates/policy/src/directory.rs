@@ -7,7 +7,7 @@ use alloc::{string::String, sync::Arc, vec::Vec};
 use tidegate_model::time::{Anchor, Zone};
 
 use super::{
-    AdjustedLimit, Attributes, Condition, FoldedRoute, MatchBudget, Policy, PolicySet, QuotaError,
+    AdjustedLimit, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, PolicySet, QuotaError,
     attribute,
 };
 
@@ -74,6 +74,12 @@ impl DirectoryOutline {
     /// Whether rows set the policy's quotas: it is keyed by one of the directory's columns.
     pub fn governs(&self, policy: &Policy) -> bool {
         policy.key.iter().flatten().any(|name| **name == *self.by || self.adds(name))
+    }
+
+    /// Whether the policy identifies this caller by its key or its customer, so that a row should name it.
+    pub fn should_list(&self, policy: &Policy, attributes: &Attributes<'_>) -> bool {
+        let identity = policy.identity(attributes);
+        identity.iter().any(|(name, _)| *name == self.by || *name == CUSTOMER && self.adds(name))
     }
 
     /// Whether each of the policy's keys has an attribute that rows add.
@@ -165,6 +171,12 @@ impl Policy {
         let is_named = outline.names_all_callers(self) && !self.is_anonymous(attributes);
         let mut others = self.matches.iter().filter(|one| !outline.adds(&one.attribute));
         !is_named && others.all(|one| one.covers(attributes, route, budget))
+    }
+
+    /// Whether the directory has a column with quotas for one of its limits.
+    pub fn has_column_for(&self, limit: &Limit) -> bool {
+        let link = self.directory.as_ref().filter(|link| link.has_contracts);
+        link.is_some_and(|link| link.outline.limits.iter().any(|name| limit.is_known_as(name)))
     }
 
     /// Whether a row of the directory may set quotas that these attributes do not show.

@@ -32,6 +32,18 @@ pub struct ClientTls {
     pub variables: [&'static str; 3],
 }
 
+/// The name that a server's certificate must have.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum ExpectedName {
+    /// The host that the client has dialed.
+    #[default]
+    Host,
+    /// This one, which need not be a host name.
+    Named(String),
+    /// Any, because the CA signs only this server's certificates.
+    Any,
+}
+
 /// A TLS client could not be configured.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -102,6 +114,7 @@ pub struct ServerVerifier {
     pinned: Vec<CertificateDer<'static>>,
     /// Additional names to accept when connecting by IP address.
     names_for_addresses: Vec<ServerName<'static>>,
+    expected: ExpectedName,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -120,7 +133,13 @@ impl ServerVerifier {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let algorithms = certs::crypto_provider().signature_verification_algorithms;
-        Ok(Self { roots, pinned, names_for_addresses: Vec::new(), algorithms })
+        Ok(Self { roots, pinned, names_for_addresses: Vec::new(), expected: ExpectedName::Host, algorithms })
+    }
+
+    /// Sets the name that certificates must have.
+    #[must_use]
+    pub fn expecting(self, expected: ExpectedName) -> Self {
+        Self { expected, ..self }
     }
 
     /// Returns a verifier that also accepts `names` when connecting by IP address.
@@ -191,8 +210,12 @@ impl ServerCertVerifier for ServerVerifier {
         };
         let has_other_name = matches!(server, ServerName::IpAddress(_))
             && self.names_for_addresses.iter().any(|name| verify_name(name).is_ok());
-        if !has_other_name {
-            verify_name(server)?;
+        match &self.expected {
+            ExpectedName::Host if !has_other_name => verify_name(server)?,
+            ExpectedName::Named(name) if common_name.as_ref() != Some(name) => {
+                verify_name(&name.as_str().try_into().map_err(|_| CertificateError::NotValidForName)?)?;
+            }
+            ExpectedName::Host | ExpectedName::Named(_) | ExpectedName::Any => {}
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -28,6 +28,8 @@ pub struct CsvRow<'a> {
     pub line: u64,
     /// The values, untrimmed. Their number may differ from the header's.
     pub fields: Vec<&'a str>,
+    /// Whether it ends with a line break. Only that shows that a file's last value is whole.
+    pub is_terminated: bool,
 }
 
 impl<R: BufRead> CsvReader<R> {
@@ -61,7 +63,7 @@ impl<R: BufRead> CsvReader<R> {
             csv.next_row()?;
         }
 
-        if let Some(CsvRow { line, fields }) = csv.next_row()? {
+        if let Some(CsvRow { line, fields, .. }) = csv.next_row()? {
             let mut header: Vec<_> = fields.iter().map(|name| name.trim().to_owned()).collect();
             (csv.header_line, csv.saved_width) = (line, header.len());
             while header.pop_if(|name| name.is_empty()).is_some() {}
@@ -130,10 +132,10 @@ impl<R: BufRead> CsvReader<R> {
             let message = format!("line {line} has a value that never ends: close its quotes");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
-        Ok(Some(CsvRow { line, fields }))
+        Ok(Some(CsvRow { line, fields, is_terminated: self.is_terminated() }))
     }
 
-    /// Whether the text so far ends with a line break. Only that shows that a file's last value is whole.
+    /// Whether the text so far ends with a line break.
     pub fn is_terminated(&self) -> bool {
         is_line_break(self.reader.get_ref().last)
     }
@@ -189,7 +191,7 @@ mod tests {
         let mut csv = CsvReader::new(text.as_bytes())?;
         let (customer, used) = (csv.column("customer")?, csv.column("used")?);
         let mut rows = Vec::new();
-        while let Some(CsvRow { line, fields }) = csv.next_row()? {
+        while let Some(CsvRow { line, fields, .. }) = csv.next_row()? {
             assert_eq!(fields.len(), 2, "{text:?}");
             let value = |column: Option<usize>| column.map_or("", |at| fields[at]).to_owned();
             rows.push((line, value(customer), value(used)));

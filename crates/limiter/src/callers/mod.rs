@@ -25,6 +25,8 @@ pub(crate) use history::{
 };
 pub(crate) use names::NameCache;
 pub(crate) use profile::{Profile, Version, name_key, names_of};
+pub use directory::CustomerDirectory;
+pub(crate) use directory::borrowed;
 pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
 pub(crate) use scores::{LimitScores, Score, Scoreboard};
@@ -32,6 +34,7 @@ pub(crate) use thresholds::{Crossing, Thresholds, reached};
 pub use thresholds::{EventData, ThresholdEvent};
 
 pub(crate) mod denials;
+mod directory;
 mod history;
 mod names;
 mod profile;

@@ -99,7 +99,7 @@ impl Profile {
                 continue;
             };
 
-            let quota = entry.applied.map(|applied| applied.quota);
+            let quota = entry.applied.as_ref().map(|applied| applied.quota);
             // A contract may happen to equal the default, and still outranks the tier. But an import describes only one
             // limit, and leaves the others at their defaults.
             let may_be_contract = explained.policy.may_lack_row(&attributes) && !self.is_imported();

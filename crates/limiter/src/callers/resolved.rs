@@ -9,7 +9,7 @@ use tidegate_core::{
     time::Anchor,
 };
 
-use super::Profile;
+use super::{CustomerDirectory, Profile, borrowed};
 
 /// A caller under one policy, with its quotas and billing anchors as far as they are known.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ impl<'a> ResolvedCaller<'a> {
                 .anchors
                 .extend(policy.anchor_of(entry.limit, attributes).map(|anchor| (id, anchor)));
             if entry.source != QuotaSource::Limit {
-                profile.quotas.push((id, entry.applied.map(|limit| limit.quota)));
+                profile.quotas.push((id, entry.applied.as_ref().map(|limit| limit.quota)));
             }
         }
 
@@ -72,27 +72,40 @@ impl<'a> ResolvedCaller<'a> {
         }
     }
 
-    /// Fills in what the caller's attributes leave open from its stored profile and its `running` billing periods.
+    /// Fills in what the caller's attributes leave open from the directory, its stored profile and its `running` billing periods.
     /// An invalid date is not replaced.
     pub(crate) fn complete(
         &mut self,
         stored: Profile,
         running: &BTreeSet<(LimitId, Anchor)>,
         policies: &PolicySet,
+        directory: Option<&dyn CustomerDirectory>,
     ) {
+        let described = stored.with_terms(directory, self.policy, &self.attributes);
         for limit in &self.policy.limits {
-            let (quota, _) = stored.quota_in_force(policies, limit, &self.attributes);
+            let (quota, _) = stored.quota_in_force(policies, limit, &described);
             let mut anchor = self.anchor(limit);
             let is_date = |(name, _): &(String, String)| limit.anchor.as_deref() == Some(name);
             if anchor.is_none() && !self.attributes.iter().any(is_date) {
-                anchor = stored.anchor(limit);
+                anchor = self.policy.anchor_of(limit, &borrowed(&described)).or(stored.anchor(limit));
                 let is_other = |(id, other): &&(_, _)| *id == limit.id && Some(*other) != anchor;
                 self.other_periods.extend(running.iter().filter(is_other));
             }
             self.profile.set_terms(limit, quota, anchor);
         }
         self.assumes_default_tier = false;
+        self.attributes = described;
         self.stored = Some(stored);
+    }
+
+    /// Whether the store has the caller's labels, and the billing day that is selected for this limit.
+    pub fn is_stored(&self, limit: &Limit) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.anchor(limit) == self.anchor(limit))
+    }
+
+    /// Whether these attributes give the billing day that is selected for this limit.
+    pub fn has_period_of(&self, limit: &Limit, attributes: &Attributes<'_>) -> bool {
+        self.policy.anchor_of(limit, attributes).is_none_or(|own| Some(own) == self.anchor(limit))
     }
 
     /// Selects the billing periods that dates among these attributes name. An invalid date selects none.
@@ -128,7 +141,7 @@ impl<'a> ResolvedCaller<'a> {
     }
 
     /// The attributes that were given, followed by the caller's labels.
-    pub(crate) fn known_attributes(&self) -> Vec<(&str, &str)> {
+    pub fn known_attributes(&self) -> Vec<(&str, &str)> {
         let given = self.attributes.iter().map(|(name, value)| (name, value));
         let stored = self.stored.iter().flat_map(|profile| &profile.labels);
         let all = given.chain(&self.labels).chain(stored.map(|(name, value)| (name, value)));

@@ -7,7 +7,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 use tidegate_core::{
     check::{
         CallDescriptor, Charging, CheckSubject, Decision, DescriptorDecision, OverrideError,
-        QuotaMode, Reservation,
+        Purpose, QuotaMode, Reservation,
     },
     engine::Settlement,
     ids::Secret,
@@ -400,6 +400,18 @@ pub trait RateLimiter: Send + Sync + 'static {
     /// [checks](Self::check) at once; [`check_batch`](Self::check_batch) does so itself.
     fn wait_for_turn(&self, _checks: usize) -> impl Future<Output = ()> + Send {
         async {}
+    }
+
+    /// How long ago the store admitted this check or report under its idempotency key, if it has. The store is not asked
+    /// if keys expire before they are `at_least` old.
+    #[doc(hidden)]
+    fn first_attempt_age(
+        &self,
+        _request: CheckRequest<'_>,
+        _purpose: Purpose,
+        _at_least: Duration,
+    ) -> impl Future<Output = Option<Duration>> + Send {
+        async { None }
     }
 
     /// Whether the store belongs to another region or secret. Checks are then decided as in an outage, so a server

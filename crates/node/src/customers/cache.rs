@@ -1,91 +1,146 @@
 //! The copy of the directory in the state directory.
 //!
-//! The file has a line of JSON, and then the rows: each a digest, the length of its text in two bytes, and the text.
+//! The file has a line of JSON, and then the rows of each table: a digest, a state, the length of the text in two bytes,
+//! and the text. Version 1 has one table, whose rows have all their terms and no state.
 
 use std::{
     fs::File,
-    io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _},
     path::Path,
     sync::Arc,
 };
 
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
+use tidegate_core::policy::{PolicySet, QUOTA_PREFIX};
 use tidegate_system::files;
 
 use super::{
-    directory::{Columns, Directory, SHARDS, Shard, shard_of},
-    reading::add_quotas,
-    rows::{Digest, Rows},
+    cells::Columns,
+    directory::Directory,
+    needs::Needs,
+    reading::{Extent, Reading},
+    rows::{Digest, KIND_BYTE, RowState, Rows},
+    snapshot::{SHARDS, Snapshot, Table, shard_of},
 };
 use crate::config::CustomersConfig;
 
 /// The file's name in the state directory.
 pub(crate) const FILE: &str = "customers.copy";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct Header<C, R> {
     version: u32,
     by: String,
     is_hashed: bool,
     salt: [u8; 16],
-    columns: Arc<Columns>,
-    rows: usize,
+    columns: C,
+    rows: R,
+}
+
+/// In version 1, a row has a value for each attribute, and then one such as `monthly=5000,rate=unlimited`.
+#[derive(Deserialize)]
+struct ColumnsV1 {
+    attributes: Vec<String>,
+    limits: Vec<String>,
 }
 
 /// Atomically replaces the file. Only its owner can read it. Blocks.
 pub(crate) fn write(path: &Path, directory: &Directory) -> io::Result<()> {
-    let shards: Vec<_> = {
-        let _between_commits = directory.commit.lock();
-        directory.shards.iter().map(ArcSwap::load_full).collect()
-    };
+    let snapshot = directory.snapshot.load_full();
+    let tables = [&snapshot.keys, &snapshot.customers, &snapshot.former];
     let header = Header {
         version: VERSION,
         by: directory.by.clone(),
         is_hashed: directory.is_hashed,
         salt: directory.salt,
-        columns: Arc::clone(&shards[0].columns),
-        rows: shards.iter().map(|shard| shard.rows.len()).sum(),
+        columns: &snapshot.columns,
+        rows: tables.map(|table| table.count(Rows::len)),
     };
     files::replace(path, |file| {
         let mut out = BufWriter::new(file);
         serde_json::to_writer(&mut out, &header)?;
         out.write_all(b"\n")?;
-        shards.into_iter().try_for_each(|shard| out.write_all(shard.rows.bytes()))?;
+        tables.iter().flat_map(|table| &table.0).try_for_each(|rows| out.write_all(rows.bytes()))?;
         out.flush()
     })
 }
 
 /// Reads the file, which must have been written with the same `by` and `hash`. Blocks.
-pub(crate) fn read(path: &Path, config: &CustomersConfig) -> io::Result<Directory> {
+pub(crate) fn read(path: &Path, config: &CustomersConfig, policies: Arc<PolicySet>) -> io::Result<Arc<Directory>> {
     let mut file = BufReader::new(File::open(path)?);
     let mut line = String::new();
     file.read_line(&mut line)?;
     let Header { version, by, is_hashed, salt, columns, rows } = serde_json::from_str(&line)?;
-    if (version, &by, is_hashed) != (VERSION, &config.by, config.is_hashed) {
-        return Err(io::Error::other(
-            "it was written for another `by` or `hash`, or by a later release",
-        ));
+    if version > VERSION || (&by, is_hashed) != (&config.by, config.is_hashed) {
+        return Err(io::Error::other("it was written for another `by` or `hash`, or by a later release"));
     }
 
+    let directory = Directory { salt, ..Directory::new(config) };
+    if version == 1 {
+        let directory = Arc::new(directory);
+        migrate(&mut file, &serde_json::from_value(columns)?, serde_json::from_value(rows)?, &directory, policies)?;
+        return Ok(directory);
+    }
+
+    let columns: Columns = serde_json::from_value(columns)?;
+    let counts: [usize; 3] = serde_json::from_value(rows)?;
+    let [keys, customers, former] = counts.map(|count| read_table(&mut file, count));
+    let outline = Some(Arc::new(columns.outline(&by))).into();
+    let snapshot = Snapshot { columns, keys: keys?, customers: customers?, former: former? };
+    Ok(Arc::new(Directory { snapshot: ArcSwap::from_pointee(snapshot), outline, ..directory }))
+}
+
+fn read_table(file: &mut impl Read, count: usize) -> io::Result<Table> {
     let mut shards: Vec<Rows> = (0..SHARDS).map(|_| Rows::default()).collect();
-    let (mut digest, mut length, mut text) = (Digest::default(), [0; 2], Vec::new());
-    for _ in 0..rows {
-        file.read_exact(&mut digest)?;
-        file.read_exact(&mut length)?;
-        text.resize(u16::from_le_bytes(length).into(), 0);
-        file.read_exact(&mut text)?;
-        shards[shard_of(&digest)].push(&digest, str::from_utf8(&text).map_err(io::Error::other)?);
+    for _ in 0..count {
+        let (digest, [state]) = (read_array(file)?, read_array(file)?);
+        let state = RowState::ALL.get(usize::from(state)).ok_or_else(|| io::Error::other("a row is damaged"))?;
+        shards[shard_of(&digest)].push(&digest, *state, &read_text(file)?);
     }
+    Ok(Table(shards.into_iter().map(|rows| Arc::new(rows.iter().collect())).collect()))
+}
 
-    let mut outline = columns.outline(&by);
-    shards.iter().for_each(|rows| add_quotas(&mut outline.quotas, &columns, rows));
-    let shard = |rows| ArcSwap::from_pointee(Shard { columns: Arc::clone(&columns), rows });
-    Ok(Directory {
-        salt,
-        shards: shards.into_iter().map(shard).collect(),
-        outline: Some(Arc::new(outline)).into(),
-        ..Directory::new(config)
-    })
+/// Reads the rows of version 1 as if they came from the source.
+fn migrate(
+    file: &mut impl Read,
+    columns: &ColumnsV1,
+    count: usize,
+    directory: &Arc<Directory>,
+    policies: Arc<PolicySet>,
+) -> io::Result<()> {
+    let quotas = columns.limits.iter().map(|limit| format!("{QUOTA_PREFIX}{limit}"));
+    let names: Vec<_> = columns.attributes.iter().cloned().chain(quotas).collect();
+    // Run-time overrides may use further columns, and are not loaded yet.
+    let mut needs = Needs::of(policies, None);
+    needs.names.extend(names.iter().cloned());
+    let mut reading = Reading::begin(directory, Extent::All, needs.into());
+    let header: Vec<_> = [&directory.by].into_iter().chain(&names).map(String::as_str).collect();
+    reading.set_header(&header, false).map_err(io::Error::other)?;
+
+    for _ in 0..count {
+        let mut digest: Digest = read_array(file)?;
+        digest[KIND_BYTE] = 0;
+        let text = read_text(file)?;
+        let mut values = text.split('\0');
+        let mut cells = vec![""];
+        cells.extend(values.by_ref().take(columns.attributes.len()));
+        let quotas = values.next().unwrap_or_default().split(',').filter_map(|quota| quota.split_once('='));
+        let quota_of = |limit: &String| quotas.clone().find(|(name, _)| name == limit).map_or("", |(_, quota)| quota);
+        cells.extend(columns.limits.iter().map(quota_of));
+        reading.add_copied(digest, &cells);
+    }
+    reading.commit(false, 0, |_| ()).map(drop).map_err(io::Error::other)
+}
+
+fn read_array<const N: usize>(file: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    file.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn read_text(file: &mut impl Read) -> io::Result<String> {
+    let mut text = vec![0; u16::from_le_bytes(read_array(file)?).into()];
+    file.read_exact(&mut text)?;
+    String::from_utf8(text).map_err(io::Error::other)
 }

@@ -8,7 +8,7 @@ use std::{
 use tempfile::NamedTempFile;
 use tidegate_core::policy::PolicySet;
 
-use super::{Customers, Directory, Reading, reading::Extent, source::read_file};
+use super::{Customers, Directory, Needs, Reading, reading::Extent, source::read_file};
 use crate::config::{CustomerSource, CustomersConfig};
 
 const POLICIES: &str = "[[policy]]\nname = 'plan'\nkey = ['customer']\ntier.pro = {}\n\
@@ -21,15 +21,17 @@ pub(crate) fn fuzz_file(bytes: &[u8]) {
     let file = NamedTempFile::new().expect("a file can be made");
     fs::write(&file, bytes).expect("it can be written");
     let source = CustomerSource::File(file.path().into());
-    let config = CustomersConfig { source, by: "api_key".into(), is_hashed: false };
+    let config = CustomersConfig { source, by: "api_key".into(), is_hashed: false, allows_unknown_keys: false };
     let directory = Arc::new(Directory::new(&config));
 
     let has_changed = || {
-        let mut reading = Reading::begin(&directory, Extent::All, Arc::clone(&PARSED));
-        read_file(file.path(), &mut reading).and_then(|()| reading.commit(|_| ())).ok()
+        let mut reading = Reading::begin(&directory, Extent::All, Needs::of(Arc::clone(&PARSED), None).into());
+        let report = read_file(file.path(), &mut reading).and_then(|()| reading.commit(false, 0, |_| ()));
+        report.ok().map(|report| report.has_changed)
     };
     let first = has_changed();
-    assert_eq!(has_changed(), first.map(|_| false));
+    // The second read knows the keys, and may find one of them within quotes.
+    assert!(matches!((first, has_changed()), (Some(_), Some(false)) | (_, None)));
 
     let sent = [("api_key", "k")];
     let row = Customers(Some(directory)).find(&sent);

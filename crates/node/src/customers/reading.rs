@@ -1,21 +1,24 @@
-//! One read of the source. It keeps only the rows that differ from the directory, and changes nothing until it commits.
+//! One read of the source. It sorts each row's cells to its key and its customer, and changes nothing until it commits.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use data_encoding::HEXLOWER;
+use hashbrown::{HashMap, HashSet};
 use ring::digest::{SHA256, digest};
-use tidegate_core::policy::{DirectoryOutline, PolicySet};
+use tidegate_text::cell;
 
 use super::{
-    columns::{RowError, RowParser},
-    directory::{Columns, Directory, Shard, shard_of},
-    rows::{Digest, HEAD_BYTES, Row, Rows},
+    cells::{self, CUSTOMER_ID, ColumnId},
+    directory::Directory,
+    needs::Needs,
+    parser::{ParsedRow, RowError, RowParser},
+    rows::Digest,
+    snapshot::Snapshot,
+    staged::{Flag, Staged},
+    warnings::Samples,
 };
 use crate::policies::SourceError;
 
 const MAX_ROWS: usize = 20_000_000;
-/// Each combination of quotas adds limits to the policies.
-const MAX_DISTINCT_QUOTAS: usize = 100_000;
 const MAX_LISTED: usize = 10;
 
 /// Which rows a read returns.
@@ -27,77 +30,22 @@ pub(super) enum Extent {
     Changes,
 }
 
-/// How a read has met one of the directory's rows.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Sighting {
-    None,
-    Unchanged,
-    /// The row keeps its last good version.
-    Invalid,
+/// Names a row without its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    Line(u64),
+    /// The start of its key's SHA-256.
+    Hash(u32),
+    Unknown,
 }
 
-/// The changes to one shard.
-struct StagedShard {
-    /// The shard as it was before the source was asked.
-    base: Arc<Shard>,
-    /// For each row of `base`, at its offset divided by [`HEAD_BYTES`]. Empty until one is met.
-    sightings: Vec<Sighting>,
-    changed: Rows,
-}
-
-impl StagedShard {
-    fn sighting(&self, at: u32) -> Sighting {
-        self.sightings.get(at as usize / HEAD_BYTES).copied().unwrap_or(Sighting::None)
-    }
-
-    fn set_sighting(&mut self, at: u32, sighting: Sighting) {
-        self.sightings.resize(self.base.rows.bytes().len() / HEAD_BYTES, Sighting::None);
-        self.sightings[at as usize / HEAD_BYTES] = sighting;
-    }
-
-    /// Adds a valid row, and returns false if the read has had another one with that key.
-    fn add(&mut self, digest: &Digest, text: &str, columns: &Columns) -> bool {
-        if let Some(earlier) = self.changed.get(digest) {
-            return earlier.text == text;
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Line(line) => write!(f, "line {line}"),
+            Self::Hash(hash) => write!(f, "the row whose key's SHA-256 starts with {hash:08x}"),
+            Self::Unknown => f.write_str("a row without a key"),
         }
-        let known = self.base.rows.get(digest).filter(|_| *self.base.columns == *columns);
-        match known.map(|row| (row.at, row.text == text)) {
-            Some((at, true)) => self.set_sighting(at, Sighting::Unchanged),
-            Some((at, false)) if self.sighting(at) == Sighting::Unchanged => return false,
-            Some((_, false)) | None => self.changed.push(digest, text),
-        }
-        true
-    }
-
-    /// Keeps the last good version of an invalid row, unless the columns have changed since.
-    fn spare(&mut self, digest: &Digest, columns: &Columns) {
-        let known = self.base.rows.find(digest).filter(|_| *self.base.columns == *columns);
-        if let Some(at) = known.filter(|at| self.sighting(*at) == Sighting::None) {
-            self.set_sighting(at, Sighting::Invalid);
-        }
-    }
-
-    /// The rows that should replace those of the `live` shard, or `None` if they stay.
-    fn merge(&self, live: &Arc<Shard>, columns: &Columns, extent: Extent) -> Option<Rows> {
-        let is_comparable = *live.columns == *columns;
-        if extent == Extent::Changes {
-            let has_changed = is_comparable && self.changed.len() > 0;
-            return has_changed.then(|| Rows::collect(self.changed.iter().chain(live.rows.iter())));
-        }
-
-        let is_kept = |row: &Row<'_>| self.sighting(row.at) != Sighting::None;
-        let kept = self.sightings.iter().filter(|it| **it != Sighting::None).count();
-        if is_comparable && self.changed.len() == 0 && kept == self.base.rows.len() {
-            return None;
-        }
-        // A full read takes long, so changes that were committed meanwhile are newer than its rows.
-        let has_newer = is_comparable && !Arc::ptr_eq(live, &self.base);
-        let is_newer =
-            |row: &Row<'_>| self.base.rows.get(row.digest).is_none_or(|old| old.text != row.text);
-        let newer = live.rows.iter().take_while(|_| has_newer).filter(is_newer);
-        Some(Rows::collect(
-            newer.chain(self.changed.iter()).chain(self.base.rows.iter().filter(is_kept)),
-        ))
     }
 }
 
@@ -107,15 +55,24 @@ pub struct InvalidRows {
     /// How many there are.
     pub count: usize,
     /// A sample, each with its place and its error.
-    listed: Vec<(String, String)>,
+    listed: Vec<(Place, String)>,
 }
 
 impl InvalidRows {
+    fn add(&mut self, place: impl FnOnce() -> Place, error: &RowError) {
+        self.count += 1;
+        if self.listed.len() < MAX_LISTED {
+            self.listed.push((place(), error.to_string()));
+        }
+    }
+
     /// A description that anyone may see, or `None` if there are none.
     pub fn summary(&self) -> Option<String> {
-        let (count, (_, error)) = (self.count, self.listed.first()?);
+        let (count, (place, error)) = (self.count, self.listed.first()?);
+        let place = if let Place::Line(_) = place { place.to_string() } else { "the first".into() };
         Some(format!(
-            "invalid rows keep their last good version, {count} in total, and the node's log lists them. In the first, {error}"
+            "invalid rows and their customers keep their last good version, {count} in total, and the node's log lists \
+             them. In {place}, {error}"
         ))
     }
 }
@@ -129,50 +86,67 @@ impl fmt::Display for InvalidRows {
 
 /// A read in progress.
 pub struct Reading {
-    directory: Arc<Directory>,
-    extent: Extent,
-    policies: Arc<PolicySet>,
+    pub(super) directory: Arc<Directory>,
+    /// The rows as they were before the source was asked.
+    pub(super) base: Arc<Snapshot>,
+    pub(super) extent: Extent,
+    pub(super) needs: Arc<Needs>,
     /// Set once the header has arrived.
-    parser: Option<RowParser>,
-    shards: Vec<StagedShard>,
-    /// The rows so far, including invalid ones.
+    pub(super) parser: Option<RowParser>,
+    pub(super) keys: Staged,
+    pub(super) customers: Staged,
+    /// The customers with a row that lacks a date, which another of their rows may have.
+    undated: HashMap<Digest, (Place, ColumnId)>,
+    /// A file's last row and its line, if that has no line ending. The file may have been cut within it.
+    pub(super) unterminated: Option<(Vec<String>, u64)>,
     rows: usize,
-    /// The text of the latest row, to reuse its memory.
-    text: String,
-    /// The rows that were left out.
-    pub invalid: InvalidRows,
+    pub(super) valid_rows: usize,
+    /// The latest row, to reuse its memory.
+    row: ParsedRow,
+    pub(super) invalid: InvalidRows,
+    pub(super) samples: Samples,
+    /// The keys and customers that the read should have had, but has not so far.
+    pub(crate) expected: HashSet<Digest>,
     /// A time, by the database's clock, from which a read of changes misses nothing that this one lacks.
     pub(crate) next_since: Option<String>,
 }
 
 impl Reading {
     /// Call this before asking the source, or a row that is committed in between would look deleted.
-    pub(super) fn begin(
-        directory: &Arc<Directory>,
-        extent: Extent,
-        policies: Arc<PolicySet>,
-    ) -> Self {
-        let stage = |base| StagedShard { base, sightings: Vec::new(), changed: Rows::default() };
+    pub(super) fn begin(directory: &Arc<Directory>, extent: Extent, needs: Arc<Needs>) -> Self {
+        let base = directory.snapshot.load_full();
         Self {
             directory: Arc::clone(directory),
+            keys: Staged::new(&base.keys),
+            customers: Staged::new(&base.customers),
+            base,
             extent,
-            policies,
+            needs,
             parser: None,
-            shards: directory.shards.iter().map(|shard| stage(shard.load_full())).collect(),
+            undated: HashMap::new(),
+            unterminated: None,
             rows: 0,
-            text: String::new(),
+            valid_rows: 0,
+            row: ParsedRow::default(),
             invalid: InvalidRows::default(),
+            samples: Samples::default(),
+            expected: HashSet::new(),
             next_since: None,
         }
     }
 
-    pub(super) fn set_header(&mut self, header: &[&str]) -> Result<(), SourceError> {
-        let parser = RowParser::new(&self.directory.by, header, Arc::clone(&self.policies));
-        let parser = parser.map_err(|error| SourceError::Wrong(error.to_string()))?;
-        if self.extent == Extent::Changes && parser.columns != self.shards[0].base.columns {
-            return Err(SourceError::Wrong(
-                "it has other columns than `customers.query`: select the same ones".into(),
-            ));
+    /// `commas_group` says that a comma in a number is no decimal mark.
+    pub(super) fn set_header(&mut self, header: &[&str], commas_group: bool) -> Result<(), SourceError> {
+        let parser = RowParser::new(&self.directory.by, header, &self.base.columns, Arc::clone(&self.needs));
+        let mut parser = parser.map_err(|error| SourceError::Wrong(error.to_string()))?;
+        parser.commas_group = commas_group;
+        match self.extent {
+            Extent::All => self.samples = Samples::of(&parser.columns, &self.needs.policies),
+            Extent::Changes if parser.columns == self.base.columns => {}
+            Extent::Changes => {
+                let message = "it has other columns than `customers.query`: select the same ones";
+                return Err(SourceError::Wrong(message.into()));
+            }
         }
         match self.parser.replace(parser) {
             None => Ok(()),
@@ -180,134 +154,170 @@ impl Reading {
         }
     }
 
+    fn parser(&self) -> &RowParser {
+        self.parser.as_ref().expect("the header comes first")
+    }
+
+    /// A row's key, which is empty if it has none.
+    fn key_of<'a>(&self, cells: &[&'a str]) -> &'a str {
+        cells.get(self.parser().key).map_or("", |key| cell::value(key))
+    }
+
+    /// The row in force that has the key among these cells.
+    pub(super) fn known_key(&self, cells: &[&str]) -> Option<Digest> {
+        self.directory.digest_of_cell(self.key_of(cells)).filter(|digest| self.base.keys.get(digest).is_some())
+    }
+
     /// Adds a row. `line` is its line in a file.
     pub(super) fn add(&mut self, cells: &[&str], line: Option<u64>) -> Result<(), SourceError> {
-        let parser = self.parser.as_mut().expect("the header comes first");
         // Spreadsheets save blank rows.
-        if cells.iter().all(|cell| cell.trim().is_empty()) {
+        if cells.iter().all(|text| cell::value(text).is_empty()) {
             return Ok(());
         }
         self.rows += 1;
         if self.rows > MAX_ROWS {
-            return Err(SourceError::Wrong(format!(
-                "it has more than {MAX_ROWS} rows: leave out unused keys"
-            )));
+            return Err(SourceError::Wrong(format!("it has more than {MAX_ROWS} rows: leave out unused keys")));
         }
 
-        let key = cells.get(parser.key).map_or("", |key| key.trim());
-        let digest = self.directory.digest_of_cell(key).filter(|_| !key.is_empty());
-        let parsed = match digest {
-            _ if cells.len() != parser.width => Err(RowError::Misaligned),
-            Some(digest) => parser.parse(cells, &mut self.text).map(|()| digest),
-            None if key.is_empty() => Err(RowError::NoKey),
-            None => Err(RowError::NotADigest),
+        let key = self.key_of(cells);
+        let digest = match self.directory.digest_of_cell(key) {
+            _ if key.is_empty() => Ok(None),
+            _ if cell::is_formula_error(key) => Err(RowError::NotAValue(self.directory.by.clone())),
+            digest => digest.map(Some).ok_or(RowError::NotADigest),
         };
-
-        let place = || place_of(key, line, self.directory.is_hashed && digest.is_some());
-        match parsed {
-            Ok(digest)
-                if self.shards[shard_of(&digest)].add(&digest, &self.text, &parser.columns) => {}
-            Ok(_) => {
-                let place = place();
-                return Err(SourceError::Wrong(format!(
-                    "{place} repeats a key with other values: keep one row for each key"
-                )));
-            }
-            Err(error) => {
-                if let Some(digest) = &digest {
-                    self.shards[shard_of(digest)].spare(digest, &parser.columns);
-                }
-                self.invalid.count += 1;
-                if self.invalid.listed.len() < MAX_LISTED {
-                    self.invalid.listed.push((place(), error.to_string()));
-                }
-            }
-        }
+        let is_digest = self.directory.is_hashed && digest.is_ok();
+        self.add_hashed(digest, cells, || place_of(key, line, is_digest));
         Ok(())
     }
 
-    /// Puts the rows in force, and returns whether any have changed. If the outline changes, `announce` gets it first,
-    /// so that the policies know a row's quotas before any check has them. May block.
-    ///
-    /// # Errors
-    ///
-    /// Fails, and changes nothing, if the directory would lose all its rows or have too many distinct quotas.
-    pub fn commit(
-        self,
-        announce: impl FnOnce(&Arc<DirectoryOutline>),
-    ) -> Result<bool, SourceError> {
-        let Self { directory, extent, parser, shards, rows, invalid, .. } = self;
-        let parser = parser
-            .ok_or_else(|| SourceError::Wrong("it has no result: write one SELECT".into()))?;
-        let _alone = directory.commit.lock();
-        let known = directory.outline();
+    /// Adds a row of a copy, which has only the digest of its key.
+    pub(super) fn add_copied(&mut self, key: Digest, cells: &[&str]) {
+        self.add_hashed(Ok(Some(key)), cells, || Place::Unknown);
+    }
 
-        // Row-level security, a truncated file and a wrong `hash` all look like a business without customers.
-        if extent == Extent::All && rows == invalid.count {
-            return Err(SourceError::Wrong(match invalid.listed.first() {
-                Some((place, error)) => format!("all its rows are invalid. In {place}, {error}"),
-                None => {
-                    "it has no rows: check the query and row-level security, or add an unused key"
-                        .into()
+    fn add_hashed(&mut self, key: Result<Option<Digest>, RowError>, cells: &[&str], place: impl Fn() -> Place) {
+        let parser = self.parser();
+        // In a row with too many cells, the customer's may have moved.
+        let name = parser.customer.and_then(|at| cells.get(at)).filter(|_| cells.len() <= parser.headings.len());
+        let name = name.map(|name| cell::value(name));
+        let customer = name.filter(|name| !name.is_empty()).map(|name| self.directory.digest_of_customer(name));
+        let known_key = key.as_ref().ok().copied().flatten();
+        if !self.expected.is_empty() {
+            known_key.iter().chain(&customer).for_each(|digest| _ = self.expected.remove(digest));
+        }
+
+        let result = key.and_then(|key| match (key, name) {
+            (Some(key), Some("")) => {
+                self.keys.shard_mut(&key).flag(&key, Flag::Revoked);
+                self.valid_rows += 1;
+                Ok(())
+            }
+            _ => self.add_valid(key.or(customer).ok_or(RowError::NoKey)?, customer, cells, &place),
+        });
+        match result {
+            Ok(()) => return,
+            // The key itself is fine, and works under its customer's last good terms.
+            Err(RowError::Disagrees) => {}
+            Err(_) => known_key.or(customer).iter().for_each(|key| self.spare(key)),
+        }
+        customer.iter().for_each(|customer| self.customers.shard_mut(customer).flag(customer, Flag::Invalid));
+        result.inspect_err(|error| self.invalid.add(place, error)).ok();
+    }
+
+    /// Stages a row, unless it is invalid. A row without a key is stored under its customer's digest.
+    fn add_valid(
+        &mut self,
+        key: Digest,
+        customer: Option<Digest>,
+        cells: &[&str],
+        place: impl Fn() -> Place,
+    ) -> Result<(), RowError> {
+        let Self { parser, row, keys, customers, .. } = self;
+        let parser = parser.as_ref().expect("the header comes first");
+        parser.parse(cells, row)?;
+        match (parser.missing_date(row), customer) {
+            (Some(date), Some(customer)) => _ = self.undated.entry(customer).or_insert_with(|| (place(), date)),
+            (Some(date), None) => return Err(undated(parser, date)),
+            (None, _) => {}
+        }
+        self.valid_rows += 1;
+        self.samples.add(row);
+
+        // The terms count even if the key is repeated, so that the result does not depend on the order of the rows.
+        let mut agrees = true;
+        if let Some(customer) = &customer {
+            let shard = customers.shard_mut(customer);
+            match shard.text(customer) {
+                None => shard.set(customer, &row.terms),
+                Some(earlier) if earlier == row.terms => {}
+                Some(earlier) => {
+                    let merged;
+                    (merged, agrees) = cells::merge(earlier, &row.terms);
+                    if merged != earlier {
+                        shard.set(customer, &merged);
+                    }
                 }
-            }));
-        }
-        let has_changes = shards.iter().any(|shard| shard.changed.len() > 0);
-        if extent == Extent::Changes
-            && (!has_changes || directory.shards[0].load().columns != parser.columns)
-        {
-            return Ok(false);
-        }
-
-        // The quotas of the old rows stay until the next full read, since checks in flight may still have them.
-        let mut outline = parser.outline;
-        match (extent, &known) {
-            (Extent::Changes, Some(known)) => outline.quotas.clone_from(&known.quotas),
-            _ => directory.shards.iter().map(arc_swap::ArcSwapAny::load).for_each(|live| {
-                add_quotas(&mut outline.quotas, &live.columns, &live.rows);
-            }),
-        }
-        shards
-            .iter()
-            .for_each(|shard| add_quotas(&mut outline.quotas, &parser.columns, &shard.changed));
-        if outline.quotas.len() > MAX_DISTINCT_QUOTAS {
-            return Err(SourceError::Wrong(format!(
-                "its rows have more than {MAX_DISTINCT_QUOTAS} distinct sets of quotas: give most customers a tier"
-            )));
-        }
-        let outline = Arc::new(outline);
-        if known.as_ref() != Some(&outline) {
-            announce(&outline);
-        }
-
-        // Each old shard is freed before the next new one is built.
-        let mut has_changed = false;
-        for (slot, staged) in directory.shards.iter().zip(shards) {
-            if let Some(rows) = staged.merge(&slot.load_full(), &parser.columns, extent) {
-                slot.store(Arc::new(Shard { columns: Arc::clone(&parser.columns), rows }));
-                has_changed = true;
             }
         }
-        *directory.outline.lock() = Some(outline);
-        Ok(has_changed)
-    }
-}
 
-pub(super) fn add_quotas(known: &mut BTreeSet<Box<str>>, columns: &Columns, rows: &Rows) {
-    for text in Shard::quotas(columns, rows) {
-        if !known.contains(text) {
-            known.insert(text.into());
+        let shard = keys.shard_mut(&key);
+        match shard.text(&key) {
+            None => shard.set(&key, &row.key),
+            // Only a key has attributes, so the other cells of rows without one do not matter.
+            Some(earlier) if earlier == row.key || Some(key) == customer => {}
+            Some(earlier) => {
+                let other = cells::cell(earlier, CUSTOMER_ID).map(|name| self.directory.digest_of_customer(name));
+                other.iter().for_each(|other| customers.shard_mut(other).flag(other, Flag::Invalid));
+                return Err(RowError::RepeatedKey);
+            }
+        }
+        if agrees { Ok(()) } else { Err(RowError::Disagrees) }
+    }
+
+    /// Keeps the last good version of a key's row, and the terms that this row may have given its customer.
+    pub(super) fn spare(&mut self, key: &Digest) {
+        self.keys.shard_mut(key).flag(key, Flag::Invalid);
+        if let Some(name) = self.base.keys.get(key).and_then(|row| cells::cell(row.text, CUSTOMER_ID)) {
+            let customer = self.directory.digest_of_customer(name);
+            self.customers.shard_mut(&customer).flag(&customer, Flag::Invalid);
         }
     }
+
+    /// Reports the customers that lack a date in all their rows. Those in `partial` have rows beyond this read.
+    pub(super) fn flag_undated(&mut self, partial: &HashSet<Digest>) {
+        let mut undated_rows: Vec<_> = self.undated.drain().collect();
+        undated_rows.sort_unstable_by_key(|(_, (place, _))| *place);
+        for (customer, (place, date)) in undated_rows {
+            let known = self.base.customers.get(&customer).filter(|_| partial.contains(&customer));
+            let mut texts = self.customers.shard(&customer).text(&customer).into_iter().chain(known.map(|row| row.text));
+            if !texts.any(|text| cells::cell(text, date).is_some()) {
+                self.customers.shard_mut(&customer).flag(&customer, Flag::Invalid);
+                let error = undated(self.parser(), date);
+                self.invalid.add(|| place, &error);
+            }
+        }
+    }
+
+    /// The error of a full read without a valid row. Row-level security, a truncated file and a wrong `hash` all look like
+    /// a business without customers.
+    pub(super) fn empty_error(&self) -> SourceError {
+        SourceError::Wrong(match self.invalid.listed.first() {
+            Some((place, error)) => format!("all its rows are invalid. In {place}, {error}"),
+            None => "it has no rows: check the query and row-level security, or add an unused key".into(),
+        })
+    }
 }
 
-/// Names a row without its key: by its line, or else by the start of the key's SHA-256.
-fn place_of(key: &str, line: Option<u64>, is_digest: bool) -> String {
+fn undated(parser: &RowParser, date: ColumnId) -> RowError {
+    RowError::Undated(parser.columns.get(date).map(|column| column.name.clone()).unwrap_or_default())
+}
+
+fn place_of(key: &str, line: Option<u64>, is_digest: bool) -> Place {
     let hash = match line {
-        Some(line) => return format!("line {line}"),
-        None if key.is_empty() => return "a row".into(),
-        None if is_digest => key.trim_start_matches("\\x").to_owned(),
-        None => HEXLOWER.encode(digest(&SHA256, key.as_bytes()).as_ref()),
+        Some(line) => return Place::Line(line),
+        None if key.is_empty() => None,
+        None if is_digest => u32::from_str_radix(&key.trim_start_matches("\\x")[..8], 16).ok(),
+        None => digest(&SHA256, key.as_bytes()).as_ref().first_chunk().copied().map(u32::from_be_bytes),
     };
-    format!("the row whose key's SHA-256 starts with {}", &hash[..8])
+    hash.map_or(Place::Unknown, Place::Hash)
 }

@@ -24,12 +24,12 @@ use crate::{
     callers::CallerId,
     fleet::{
         Fleet, LimitChoice, QueryError,
-        peers::messages::{Barrier, ReadQuery, RegionQuery, Write, WriteQuery},
+        peers::messages::{Barrier, CallerWindow, ReadQuery, RegionQuery, Write, WriteQuery},
     },
     telemetry::ProblemKind,
 };
 use region::{Reading, region_number};
-use row::{Resolver, Target};
+use row::{Resolver, RowError, Target};
 
 mod region;
 mod row;
@@ -84,6 +84,15 @@ pub enum ImportOutcome {
     },
 }
 
+/// How to run a round.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ImportOptions {
+    /// Only validates the rows.
+    pub dry_run: bool,
+    /// Accepts customers and billing days that neither the directory nor the store knows.
+    pub force: bool,
+}
+
 /// One planned round. Nothing is written until it is passed to [`Fleet::apply_import`].
 #[derive(Debug)]
 pub struct ImportPlan {
@@ -109,7 +118,7 @@ impl Fleet {
         &self,
         choice: LimitChoice<'_>,
         rows: &[ImportRow],
-        dry_run: bool,
+        ImportOptions { dry_run, force }: ImportOptions,
     ) -> Result<ImportPlan, QueryError> {
         let policies = self.limiter().policies();
         let (policy, limit) = row::choose_limit(&policies, choice)?;
@@ -122,6 +131,7 @@ impl Fleet {
             policy,
             limit,
             regions: &regions,
+            directory: self.limiter().directory(),
             secret: self.limiter().hash_key(),
             now: self.limiter().cluster_time(),
         };
@@ -135,8 +145,12 @@ impl Fleet {
         let rows: Vec<_> = rows.iter().map(|row| row.settled(&regions)).collect();
         let mut targets = Vec::new();
         let mut seen = HashSet::new();
-        for row in &rows {
-            plan.rows.push(match resolver.resolve(row) {
+        let mut resolved: Vec<_> = rows.iter().map(|row| resolver.resolve(row)).collect();
+        if !force {
+            self.reject_unlisted(&regions, limit, &mut resolved).await?;
+        }
+        for row in resolved {
+            plan.rows.push(match row {
                 Ok(target) if !seen.insert((target.record.caller, target.public_window_id)) => {
                     let error = "duplicate of an earlier row: keep one row per caller".into();
                     ImportOutcome::Invalid { error, unknown_caller: false }
@@ -158,10 +172,11 @@ impl Fleet {
             return Ok(plan);
         }
 
-        let mut responses = self.read_targets(&regions, limit, &targets).await?;
+        let records = |targets: &[Target<'_>]| targets.iter().map(|target| target.record).collect();
+        let mut responses = self.read_records(&regions, limit, records(&targets)).await?;
         if adopt_live_quotas(limit, &mut targets, &responses) && limit.is_strict() {
             // Debts depend on the quota.
-            responses = self.read_targets(&regions, limit, &targets).await?;
+            responses = self.read_records(&regions, limit, records(&targets)).await?;
         }
         for (index, target) in targets.iter().enumerate().filter(|(_, target)| !target.has_ended) {
             let readings = responses.iter().map(|(region, all)| (&**region, &all[index])).collect();
@@ -225,19 +240,45 @@ impl Fleet {
         responses.require_all()?.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
     }
 
-    /// Returns each region's readings, in the order of `targets`.
-    async fn read_targets(
+    /// Rejects the rows that the directory lacks, unless a store knows their caller.
+    async fn reject_unlisted(
         &self,
         regions: &[String],
         limit: &Limit,
-        targets: &[Target<'_>],
+        rows: &mut [Result<Target<'_>, RowError>],
+    ) -> Result<(), QueryError> {
+        let unlisted: Vec<_> = rows.iter_mut().filter(|row| row.as_ref().is_ok_and(|it| it.is_unlisted)).collect();
+        let records: Vec<_> = unlisted.iter().flat_map(|row| row.as_ref()).map(|target| target.record).collect();
+        if records.is_empty() {
+            return Ok(());
+        }
+
+        let responses = self.read_records(regions, limit, records.clone()).await?;
+        for (index, (row, record)) in unlisted.into_iter().zip(records).enumerate() {
+            let knows = |reading: &Reading| {
+                !reading.usage.counts.is_empty()
+                    || reading.profile.as_ref().is_some_and(|it| it.anchor(limit) == record.anchor)
+            };
+            if !responses.iter().any(|(_, readings)| knows(&readings[index])) {
+                *row = Err(RowError::Unlisted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns each region's readings, in the order of `records`.
+    async fn read_records(
+        &self,
+        regions: &[String],
+        limit: &Limit,
+        records: Vec<CallerWindow>,
     ) -> Result<Vec<(String, Vec<Reading>)>, QueryError> {
-        let records = targets.iter().map(|target| target.record).collect();
+        let count = records.len();
         let query = RegionQuery::ImportRead(ReadQuery { limit: limit.id.0, records });
         let mut responses = self.gather::<Vec<Reading>>(regions, &query, REGION_TIMEOUT).await;
 
         for (region, readings) in &responses.responded {
-            if readings.len() != targets.len() {
+            if readings.len() != count {
                 responses.missing.push((region.clone(), "its response is incomplete".into()));
             }
         }

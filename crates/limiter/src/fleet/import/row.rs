@@ -1,6 +1,6 @@
 //! Validates a row, and resolves it to a caller, a window and a quota.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{borrow::Cow, collections::{BTreeMap, BTreeSet}};
 
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
@@ -8,15 +8,17 @@ use tidegate_core::{
     ids::{Caller, RegionNumber, Secret},
     policy::{
         Algorithm, Attributes, BilledCount, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet,
-        Scope, attribute, spelled_as,
+        QUOTA_PREFIX, Scope, attribute, resembled_column, spelled_as,
     },
     store::{Counts, EpochTag},
     time::{Anchor, ClusterTime, Window, WindowId},
 };
 
+use tidegate_text::cell;
+
 use super::{ImportOutcome, ImportStatus};
 use crate::{
-    callers::{CallerId, Profile},
+    callers::{CallerId, CustomerDirectory, Profile, borrowed},
     fleet::{
         CallerQuota, LimitChoice, QueryError,
         peers::messages::CallerWindow,
@@ -151,8 +153,13 @@ pub(super) enum RowError {
     SumMismatch,
     #[error("the limit is regional, and there is no region `{region}`: change it to one of {}", known.join(", "))]
     UnknownRegion { region: String, known: Vec<String> },
-    #[error("policy `{policy}` does not use column `{name}`: remove it, or rename it to one of {}", known.join(", "))]
-    UnknownColumn { policy: String, name: String, known: Vec<String> },
+    #[error("nothing uses column `{name}`, and there is no column `{similar}`: rename it to that, or remove it")]
+    MisnamedColumn { name: String, similar: String },
+    #[error(
+        "neither the customer directory nor the store knows this customer with this billing day: correct the row, or \
+         pass --force"
+    )]
+    Unlisted,
     #[error("column `{name}` appears twice: keep one")]
     RepeatedColumn { name: String },
     #[error(
@@ -192,6 +199,7 @@ impl RowError {
                 | Self::MissingFingerprint
                 | Self::AlteredLabels
                 | Self::MissingKey { .. }
+                | Self::Unlisted
         )
     }
 }
@@ -217,6 +225,8 @@ pub(super) struct Target<'a> {
     pub(super) exported: EpochCounts,
     pub(super) matched_by: MatchedBy,
     pub(super) has_ended: bool,
+    /// Whether an operator has named a customer or a billing day that the directory lacks.
+    pub(super) is_unlisted: bool,
     /// The labels to store, if any.
     pub(super) labels: Option<Vec<(String, String)>>,
 }
@@ -279,21 +289,37 @@ pub(super) struct Resolver<'a> {
     pub(super) policy: &'a Policy,
     pub(super) limit: &'a Limit,
     pub(super) regions: &'a [String],
+    pub(super) directory: Option<&'a dyn CustomerDirectory>,
     pub(super) secret: Secret,
     pub(super) now: ClusterTime,
 }
 
 impl Resolver<'_> {
     pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
-        let known = self.policy.column_names().chain(["tier"]);
-        let given = row.attributes.iter().flatten();
-        let mut attributes: Vec<_> =
-            given.map(|(name, value)| (spelled_as(name, known.clone()), &**value)).collect();
-        let contract = self.take_contract(&mut attributes)?;
+        let names = self.column_names();
+        let mut cells = Vec::new();
+        for (heading, value) in row.attributes.iter().flatten() {
+            let name = spelled_as(heading, names.iter().map(String::as_str));
+            let is_date = row.is_migration() && self.limit.anchor.as_deref() == Some(name);
+            cells.push((name, if is_date { cell::date(value) } else { Cow::Borrowed(&**value) }));
+        }
+        let mut attributes: Vec<_> = cells.iter().map(|(name, value)| (*name, &**value)).collect();
+        if row.is_migration() {
+            self.check_columns(&attributes, &names)?;
+        }
+        let mut contract = self.take_contract(&mut attributes)?;
         self.check_origin(row)?;
         self.check_usage(row)?;
-        if row.is_migration() {
-            self.check_columns(&attributes)?;
+
+        // A hand-made row gets the terms of its customer's next check.
+        let directory = self.directory.filter(|_| row.is_migration());
+        let terms = directory.and_then(|directory| directory.terms_of(&attributes));
+        let mut is_unlisted = terms.is_none()
+            && directory.and_then(CustomerDirectory::outline).is_some_and(|it| it.should_list(self.policy, &attributes));
+        if let Some(terms) = &terms {
+            is_unlisted = !self.add_terms(&mut attributes, &borrowed(terms));
+            contract = contract.filter(|_| !self.policy.has_column_for(self.limit));
+        } else if row.is_migration() {
             self.check_values(&attributes)?;
         }
 
@@ -332,23 +358,23 @@ impl Resolver<'_> {
             exported: self.exported_counts(row).ok_or(RowError::InvalidEpochs)?,
             matched_by,
             has_ended: window_id < current,
+            is_unlisted,
             labels: (!labels.is_empty()).then_some(labels),
         })
     }
 
-    /// Removes the column `quota.LIMIT`, and returns its quota. The customer directory cannot provide that, since it
-    /// finds rows by API key.
+    /// Removes the column `quota.LIMIT`, and returns its quota.
     fn take_contract(
         &self,
         attributes: &mut Vec<(&str, &str)>,
     ) -> Result<Option<CallerQuota>, RowError> {
-        let column = format!("quota.{}", self.limit.name);
-        let at = attributes.iter().position(|(name, _)| name.eq_ignore_ascii_case(&column));
+        let column = self.contract_column();
+        let at = attributes.iter().position(|(name, _)| *name == column);
         match at.map(|at| attributes.remove(at).1.trim()) {
             None | Some("") => Ok(None),
-            Some("unlimited") => Ok(Some(CallerQuota::Unlimited)),
-            Some(text) => match text.parse() {
-                Ok(units @ ..=MAX_QUOTA) => Ok(Some(CallerQuota::Units(units))),
+            Some(text) if text.eq_ignore_ascii_case("unlimited") => Ok(Some(CallerQuota::Unlimited)),
+            Some(text) => match cell::whole_number(text, false) {
+                Some(units @ ..=MAX_QUOTA) => Ok(Some(CallerQuota::Units(units))),
                 _ => Err(RowError::InvalidContract { column }),
             },
         }
@@ -432,24 +458,49 @@ impl Resolver<'_> {
         row.epochs.iter().map(parse).collect()
     }
 
-    fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
-        let policy = self.policy;
-        let overrides = policy.overrides.iter().flat_map(|entry| &entry.matches);
-        let tier = (!policy.tiers.is_empty()).then_some("tier");
-        let overridden = overrides.map(|condition| &*condition.attribute);
-        let known: BTreeSet<_> = policy.column_names().chain(tier).chain(overridden).collect();
+    fn contract_column(&self) -> String {
+        format!("{QUOTA_PREFIX}{}", self.limit.name)
+    }
 
+    /// The columns that mean something in this import.
+    fn column_names(&self) -> BTreeSet<String> {
+        let policy = self.policy;
+        let matched = policy.conditions().map(|condition| &*condition.attribute);
+        let tier = (!policy.tiers.is_empty()).then_some("tier");
+        let key = self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
+        let names = policy.column_names().chain(matched).chain(tier).map(str::to_owned);
+        names.chain(key).chain([self.contract_column()]).collect()
+    }
+
+    /// Other columns than the `known` ones are ignored, unless they look like one that is missing.
+    fn check_columns(&self, attributes: &Attributes<'_>, known: &BTreeSet<String>) -> Result<(), RowError> {
         let mut seen = BTreeSet::new();
         if let Some((name, _)) = attributes.iter().find(|(name, _)| !seen.insert(*name)) {
             return Err(RowError::RepeatedColumn { name: (*name).to_owned() });
         }
-        let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
-        let Some((name, _)) = unknown else { return Ok(()) };
-        Err(RowError::UnknownColumn {
-            policy: policy.name.to_string(),
-            name: (*name).to_owned(),
-            known: known.into_iter().map(str::to_owned).collect(),
-        })
+
+        // A file that names customers needs no keys.
+        let by = self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
+        let is_missing = |name: &&String| !seen.contains(name.as_str()) && Some(*name) != by.as_ref();
+        let missing: Vec<_> = known.iter().filter(is_missing).map(String::as_str).collect();
+        let mut unused = seen.iter().filter(|name| !known.contains(**name));
+        match unused.find_map(|name| Some((name, resembled_column(name, &missing)?))) {
+            Some((name, similar)) => Err(RowError::MisnamedColumn { name: (*name).into(), similar: similar.into() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Puts the directory's terms in place of a row's own, except for its billing date. Returns whether they agree on that.
+    fn add_terms<'r>(&self, attributes: &mut Vec<(&'r str, &'r str)>, terms: &Attributes<'r>) -> bool {
+        let listed = self.policy.anchor_of(self.limit, terms);
+        let date = self.limit.anchor.as_deref().filter(|name| attribute(attributes, name).is_some_and(|it| !it.is_empty()));
+        let agrees = date.is_none() || listed.is_none() || listed == self.policy.anchor_of(self.limit, attributes);
+
+        for &(name, value) in terms.iter().filter(|(name, _)| Some(*name) != date) {
+            attributes.retain(|(own, _)| *own != name);
+            attributes.extend((!value.is_empty()).then_some((name, value)));
+        }
+        agrees
     }
 
     fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
@@ -596,7 +647,7 @@ impl Resolver<'_> {
 
     /// The quota that the policy gives a caller, or `None` if it is unlimited.
     fn policy_quota(&self, attributes: &Attributes<'_>) -> Option<u64> {
-        let mut applying = self.policy.limits_for(attributes).map(|index| self.policy.limit(index));
+        let mut applying = self.policy.applied_limits(attributes).into_iter();
         applying.find(|limit| limit.id == self.limit.id).map(|limit| limit.quota)
     }
 }

@@ -112,6 +112,10 @@ pub(crate) enum RegionQuery {
     GroupsInUse { slice: u8, groups: BTreeSet<u32> },
     /// Has the responding node write back its cached usage of the callers in one import batch.
     NodeImportCache(ReadQuery),
+    /// Has all its nodes apply the changes that their customer directories have held back.
+    RegionAcceptCustomers,
+    /// Like [`RegionAcceptCustomers`](Self::RegionAcceptCustomers), but only on the responding node.
+    NodeAcceptCustomers,
 }
 
 /// A credit, and the caller as the sender has resolved it.

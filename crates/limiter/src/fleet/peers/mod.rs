@@ -2,6 +2,7 @@
 
 pub(super) mod admission;
 pub(super) mod error;
+pub(super) mod held_customers;
 pub(super) mod messages;
 pub(super) mod override_set;
 pub(super) mod overrides;

@@ -1,7 +1,7 @@
 //! Reports attributes that would silently change a request's limits: a missing key or an unknown tier. Also counts
 //! requests without a billing date, and remembers which attributes checks send.
 
-use std::sync::Arc;
+use std::ptr;
 
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict, PlanError},
@@ -50,7 +50,7 @@ impl Limiter {
         subjects: &[CheckSubject<'_>],
         now: MonoTime,
     ) {
-        let is_same = |a: &LimitVerdict, b: &LimitVerdict| Arc::ptr_eq(&a.policy, &b.policy);
+        let is_same = |a: &LimitVerdict, b: &LimitVerdict| ptr::eq(a.policy.underlying(), b.policy.underlying());
         for (verdicts, seen) in [(&decision.limits, &[][..]), (&decision.hidden, &decision.limits)]
         {
             let is_new = |own: &&[LimitVerdict]| !seen.iter().any(|other| is_same(other, &own[0]));
@@ -58,7 +58,7 @@ impl Limiter {
                 if own[0].is_anonymous {
                     self.report_missing_key(&own[0].policy, "all share one quota", now);
                 }
-                if !own[0].policy.tiers.is_empty() {
+                if !own[0].policy.underlying().tiers.is_empty() {
                     self.record_tier(&own[0], subjects, now);
                 }
             }
@@ -98,10 +98,10 @@ impl Limiter {
 
     fn record_tier(&self, verdict: &LimitVerdict, subjects: &[CheckSubject<'_>], now: MonoTime) {
         let inner = &self.0;
-        let policy = &verdict.policy;
+        let policy = verdict.policy.underlying();
         let subject = subjects.get(verdict.subjects.first().copied().unwrap_or(0));
         // If a tier's quota was applied, the tier is known.
-        let Some(subject) = subject.filter(|_| policy.tier_of(verdict.index).is_empty()) else {
+        let Some(subject) = subject.filter(|_| verdict.policy.tier_of(verdict.index).is_empty()) else {
             return;
         };
         let Some(name) = inner.policies.load().unknown_tier(policy, subject.attributes) else {

@@ -1,6 +1,6 @@
 //! Records decisions in the caller tables, and reads usage for queries.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Decision, LimitVerdict, MatchedLimit, Purpose},
@@ -14,7 +14,7 @@ use super::{
     Limiter,
     check::{IncomingCheck, Outcome},
 };
-use crate::callers::{CallerTables, DecidedRequest};
+use crate::callers::{CallerTables, CustomerDirectory, DecidedRequest};
 
 /// Maximum attempts for a peek, which is shed before checks under load.
 const MAX_PEEKS: usize = 3;
@@ -22,6 +22,16 @@ const MAX_PEEKS: usize = 3;
 impl Limiter {
     pub(crate) fn callers(&self) -> &CallerTables {
         &self.0.callers
+    }
+
+    /// Lets queries and imports use a customer directory. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_directory(&self, directory: Arc<dyn CustomerDirectory>) {
+        self.0.directory.get_or_init(|| directory);
+    }
+
+    pub(crate) fn directory(&self) -> Option<&dyn CustomerDirectory> {
+        self.0.directory.get().map(|directory| &**directory)
     }
 
     /// The cluster time, which determines the current windows.

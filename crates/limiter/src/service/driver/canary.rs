@@ -313,7 +313,7 @@ impl Baseline {
     ) -> Option<Self> {
         // Policies outside the canary decide the same way in both versions.
         let mut is_denied =
-            decision.limits.iter().any(|verdict| denies(verdict) && !verdict.policy.is_in_canary());
+            decision.limits.iter().any(|verdict| denies(verdict) && !verdict.policy.underlying().is_in_canary());
         let mut undecided = Vec::new();
         let mut is_changed = false;
 
@@ -322,7 +322,7 @@ impl Baseline {
             is_changed = true;
             for policy in replaced {
                 let caller = policy.caller(secret, attributes);
-                for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
+                for limit in &policy.applied_limits(attributes) {
                     if let Some(would_deny) = known_denial(limit, caller, decision) {
                         is_denied |= would_deny;
                     } else {

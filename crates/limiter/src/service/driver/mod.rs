@@ -57,6 +57,7 @@ mod canary;
 mod check;
 mod coalesce;
 mod descriptors;
+mod first_attempt;
 mod key_budget;
 mod late;
 mod redis_call;
@@ -111,6 +112,7 @@ struct LimiterInner {
     /// How long a check waits for the store.
     deadline: Duration,
     callers: CallerTables,
+    directory: OnceLock<Arc<dyn crate::callers::CustomerDirectory>>,
     unsent_resets: UnsentResets,
     sibling_calls: OnceLock<tokio::sync::mpsc::Sender<SiblingCall>>,
     canary: CanaryComparison,
@@ -166,6 +168,7 @@ impl Limiter {
             deadline: settings.deadline,
             callers,
             unsent_resets: UnsentResets::default(),
+            directory: OnceLock::new(),
             sibling_calls: OnceLock::new(),
             coalescer: CheckCoalescer::default(),
             charged_checks: ChargedChecks::default(),
@@ -428,6 +431,10 @@ impl RateLimiter for Limiter {
         if matches!(*self.0.store, Store::Redis(_)) {
             self.0.turnstile.pass(checks).await;
         }
+    }
+
+    async fn first_attempt_age(&self, request: CheckRequest<'_>, purpose: Purpose, at_least: Duration) -> Option<Duration> {
+        self.find_attempt(request, purpose, at_least).await
     }
 
     fn has_foreign_store(&self) -> bool {

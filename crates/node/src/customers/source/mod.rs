@@ -3,30 +3,31 @@
 use std::{io, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tidegate_core::policy::PolicySet;
 use tidegate_text::{CsvReader, CsvRow};
 use tokio::task;
 
-use super::{Directory, Reading, reading::Extent};
+use super::{Directory, Needs, Reading, reading::Extent};
 use crate::{config::CustomerSource, policies::SourceError};
 
 #[cfg(feature = "postgres")]
-pub(crate) use database::ChangeFeed;
+pub(crate) use database::{ChangeFeed, Replay};
 
 #[cfg(feature = "postgres")]
 mod database;
+#[cfg(feature = "postgres")]
+mod types;
 
 /// The maximum size of a file. It is read row by row.
 const MAX_FILE_BYTES: u64 = 16 << 30;
 
-/// Reads all rows, and validates them against `policies`. Nothing changes until the result is committed.
+/// Reads all rows, and validates them for `needs`. Nothing changes until the result is committed.
 pub fn read_all<'a>(
     source: &'a CustomerSource,
     directory: &'a Arc<Directory>,
-    policies: Arc<PolicySet>,
+    needs: Arc<Needs>,
 ) -> BoxFuture<'a, Result<Reading, SourceError>> {
     Box::pin(async move {
-        let reading = Reading::begin(directory, Extent::All, policies);
+        let reading = Reading::begin(directory, Extent::All, needs);
         match source {
             CustomerSource::File(path) => {
                 let path = path.clone();
@@ -56,16 +57,21 @@ pub(super) fn read_file(path: &Path, reading: &mut Reading) -> Result<(), Source
     };
     let mut file =
         tidegate_text::open(path, MAX_FILE_BYTES).and_then(CsvReader::new).map_err(failed)?;
-    reading.set_header(&file.header().iter().map(String::as_str).collect::<Vec<_>>())?;
+    let delimiter = char::from(file.delimiter());
+    // Where the comma is the decimal mark, spreadsheets separate cells with semicolons.
+    reading.set_header(&file.header().iter().map(String::as_str).collect::<Vec<_>>(), delimiter == ',')?;
 
-    while let Some(CsvRow { line, fields }) = file.next_row().map_err(failed)? {
-        // An unclosed quote swallows the rows after it, which would then count as deleted.
-        if fields.iter().any(|field| field.contains(['\n', '\r'])) {
-            return Err(SourceError::Wrong(format!(
-                "line {line} has a value with a line break: close its quotes"
-            )));
+    while let Some(CsvRow { line, fields, is_terminated }) = file.next_row().map_err(failed)? {
+        // Two stray quotes swallow the rows between them, which would then count as deleted.
+        let mut later_lines = fields.iter().flat_map(|field| field.split(['\n', '\r']).skip(1));
+        if later_lines.any(|text| reading.known_key(&text.split(delimiter).collect::<Vec<_>>()).is_some()) {
+            return Err(SourceError::Wrong(format!("line {line} has a value that contains other rows: close its quotes")));
         }
-        reading.add(&fields, Some(line))?;
+        if is_terminated {
+            reading.add(&fields, Some(line))?;
+        } else {
+            reading.unterminated = Some((fields.into_iter().map(String::from).collect(), line));
+        }
     }
     Ok(())
 }

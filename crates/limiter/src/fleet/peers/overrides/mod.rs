@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher},
-    policy::{
+    policy::{API_KEY, credential_forms, split_credential, 
         IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until, lower_case,
         parse_address,
     },
@@ -58,8 +58,8 @@ pub enum OverrideWrite {
 
 /// The hashes under which the overrides of one value may be stored.
 struct ValueHashes {
-    /// Stored overrides may predate escapes and folding, so the value also counts as it is given.
-    given: String,
+    /// Stored overrides may predate escapes and folding, or have a key's scheme, so the value also counts as it is given.
+    given: Vec<String>,
     of_block: String,
     of_others: String,
 }
@@ -68,7 +68,7 @@ impl ValueHashes {
     fn select(&self, entry: &Override) -> bool {
         let is_block = entry.effect == OverrideEffect::Block;
         let selected = if is_block { &self.of_block } else { &self.of_others };
-        entry.hash == self.given || entry.hash == *selected
+        self.given.contains(&entry.hash) || entry.hash == *selected
     }
 }
 
@@ -183,8 +183,10 @@ impl Fleet {
     fn value_hashes(&self, attribute: &str, value: &str) -> ValueHashes {
         let network =
             value.parse::<IpNetwork>().ok().filter(|_| attribute == "ip").map(|it| it.to_string());
+        let forms = credential_forms(value).filter(|_| attribute == API_KEY);
+        let given = forms.chain([network.as_deref().unwrap_or(value).into()]);
         ValueHashes {
-            given: self.override_hash(attribute, network.as_deref().unwrap_or(value)),
+            given: given.map(|value| self.override_hash(attribute, &value)).collect(),
             of_block: self.override_hash(attribute, &selected_value(attribute, value, true)),
             of_others: self.override_hash(attribute, &selected_value(attribute, value, false)),
         }
@@ -511,8 +513,10 @@ fn wildcards(attribute: &str) -> &'static [char] {
     if attribute == "route" { &['*', '{', '<', ':'] } else { &['*'] }
 }
 
-/// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it.
+/// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it,
+/// and a key has no scheme.
 fn selected_value(attribute: &str, value: &str, is_block: bool) -> String {
+    let value = if attribute == API_KEY { split_credential(value).1 } else { value };
     let is_escapable = |c: char| c == '/' || c.is_whitespace() || wildcards(attribute).contains(&c);
     let is_escape = |at: usize| {
         value[at..].strip_prefix('\\').is_some_and(|rest| rest.starts_with(is_escapable))

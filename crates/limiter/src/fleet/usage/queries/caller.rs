@@ -117,6 +117,16 @@ pub(crate) struct LimitReading {
     window_id: u64,
 }
 
+/// Updates the labels of a caller's last request, such as its tier, with its current terms.
+fn with_current_values(mut labels: BTreeMap<String, String>, terms: &[(String, String)]) -> BTreeMap<String, String> {
+    for (name, value) in terms {
+        if labels.remove(name).is_some() && !value.is_empty() {
+            labels.insert(name.clone(), value.clone());
+        }
+    }
+    labels
+}
+
 impl Fleet {
     /// Returns a caller's usage of each limit in a policy.
     ///
@@ -173,12 +183,13 @@ impl Fleet {
             readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
             let profile = readings.last().and_then(|&(_, newest)| newest.profile.as_ref());
             let stored = profile.cloned().unwrap_or_default();
+            let terms = stored.with_terms(self.limiter().directory(), policy, &[]);
             readings.extend(local.map(|reading| (self.own_region(), reading)));
             let of_limit = |(index, limit): (usize, &&Limit)| {
                 let own = readings
                     .iter()
                     .filter_map(|(region, one)| Some((*region, one.limits.get(index)?)));
-                let (_, source) = stored.quota_in_force(&policies, limit, &[]);
+                let (_, source) = stored.quota_in_force(&policies, limit, &terms);
                 let mut merged = merge_limit(limit, source, &own.collect::<Vec<_>>())?;
                 if local.is_none() {
                     let has_quota = |one: &CallerReading| {
@@ -196,7 +207,7 @@ impl Fleet {
                 policy: policy.name.to_string(),
                 shadow: policy.shadow,
                 id: CallerId(*caller),
-                labels: profile.map(|profile| profile.shown_by(policy)),
+                labels: profile.map(|profile| with_current_values(profile.shown_by(policy), &terms)),
                 limits: limits.iter().enumerate().filter_map(of_limit).collect(),
                 denials: DenialHistory::default(),
                 missing_regions: responses.missing_regions(),
@@ -287,8 +298,9 @@ impl Fleet {
         let policies = self.limiter().policies();
         let profile = history.latest();
         let mut terms = profile.clone().unwrap_or_default();
-        for (_, limit) in limits {
-            let (quota, _) = terms.quota_in_force(&policies, limit, &[]);
+        for (policy, limit) in limits {
+            let current = terms.with_terms(self.limiter().directory(), policy, &[]);
+            let (quota, _) = terms.quota_in_force(&policies, limit, &current);
             terms.set_terms(limit, quota, terms.anchor(limit));
         }
 

@@ -75,7 +75,10 @@ impl Fleet {
 
         let profiles = readings.filter_map(|reading| reading.profile.as_ref());
         match profiles.max_by_key(|profile| profile.version) {
-            Some(newest) => caller.complete(newest.clone(), &running, &self.limiter().policies()),
+            Some(newest) => {
+                let limiter = self.limiter();
+                caller.complete(newest.clone(), &running, &limiter.policies(), limiter.directory());
+            }
             None if responses.missing.is_empty() => {}
             None => return Err(QueryError::MissingRegions(responses.missing)),
         }
@@ -162,8 +165,9 @@ impl Fleet {
         let stored = caller.stored.clone().unwrap_or_default();
 
         // Regions only know the stored profile, so a different quota or window must be read here.
+        let terms = stored.with_terms(self.limiter().directory(), policy, &[]);
         let has_other_terms = policy.limits.iter().any(|limit| {
-            caller.quota(limit) != stored.quota_in_force(&policies, limit, &[]).0
+            caller.quota(limit) != stored.quota_in_force(&policies, limit, &terms).0
                 || caller.anchor(limit) != stored.anchor(limit)
         });
         let local = if has_other_terms {
