@@ -7,6 +7,7 @@ use crate::response::{Decision, LimitStatus, Response};
 
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 const LIMITER_FAILED: &str = "The rate limiter failed, please try again later.";
+const UNKNOWN_KEY: &str = "The API key is unknown, or has been revoked.";
 /// The problem type for denials, from the IETF draft "`RateLimit` header fields for HTTP".
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 
@@ -19,6 +20,8 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
     let mut problem = json!({ "type": "about:blank", "title": title, "status": status.as_u16() });
     if status == StatusCode::SERVICE_UNAVAILABLE {
         problem["detail"] = LIMITER_FAILED.into();
+    } else if status == StatusCode::UNAUTHORIZED {
+        problem["detail"] = UNKNOWN_KEY.into();
     }
     problem
 }
@@ -46,6 +49,7 @@ impl Denial<'_> {
             "store_unavailable" | "store_recovering" | "overload" => {
                 return of_status(StatusCode::SERVICE_UNAVAILABLE);
             }
+            "unknown_key" => return of_status(StatusCode::UNAUTHORIZED),
             "quota_elsewhere" | "max_reserve" | "too_many_reservations" => {
                 format!(r#"The limit "{limit}" has no capacity at the moment."#)
             }

@@ -61,6 +61,9 @@ enum Command {
     /// List or accept the losses of usage that keep bills from being final.
     #[command(subcommand)]
     Incident(cli::incidents::IncidentCommand),
+    /// Accept a large change to the customer directory.
+    #[command(subcommand)]
+    Customers(cli::held_customers::CustomersCommand),
     /// Reset a caller's usage and lift its bans in all regions. Billed usage is kept by default.
     Reset(Reset),
     /// Grant a caller extra units for the current window, in all regions.
@@ -167,6 +170,7 @@ fn run(command: Command) -> Result<Exit, CliError> {
         Command::Import(arguments) => runtime()?.block_on(cli::import::import(&arguments)),
         Command::Export(arguments) => runtime()?.block_on(cli::export::export(&arguments)),
         Command::Incident(command) => runtime()?.block_on(cli::incidents::run(command)),
+        Command::Customers(command) => runtime()?.block_on(cli::held_customers::run(command)),
         Command::Reset(arguments) => runtime()?.block_on(caller::reset(&arguments)),
         Command::Credit(arguments) => runtime()?.block_on(caller::credit(&arguments)),
         Command::Override(command) => runtime()?.block_on(cli::overrides::run(command)),

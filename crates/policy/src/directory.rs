@@ -2,7 +2,7 @@
 //!
 //! The rows stay in the node, which adds them to checks as attributes, so no change of a row touches the policies.
 
-use alloc::{string::String, sync::Arc, vec::Vec};
+use alloc::{format, string::String, sync::Arc, vec::Vec};
 
 use tidegate_model::time::{Anchor, Zone};
 
@@ -80,6 +80,22 @@ impl DirectoryOutline {
     pub fn should_list(&self, policy: &Policy, attributes: &Attributes<'_>) -> bool {
         let identity = policy.identity(attributes);
         identity.iter().any(|(name, _)| *name == self.by || *name == CUSTOMER && self.adds(name))
+    }
+
+    /// Explains why a limit that `new` renames would no longer get its customers' own quotas, if that is so.
+    pub fn lost_column(&self, old: &PolicySet, new: &PolicySet) -> Option<String> {
+        let column = |limit: &Limit| self.limits.iter().find(|name| limit.is_known_as(name));
+        let mut limits = old.policies.iter().filter(|policy| self.governs(policy)).flat_map(|policy| &policy.limits);
+        limits.find_map(|limit| {
+            let name = column(limit)?;
+            let (_, renamed) = new.limit(limit.id).filter(|(_, renamed)| column(renamed).is_none())?;
+            Some(format!(
+                "limit \"{}\" would lose the quotas in the customer directory's column `quota.{name}`: first rename that \
+                 column to `quota.{}`, which works under both names",
+                renamed.name,
+                renamed.stable_id()
+            ))
+        })
     }
 
     /// Whether each of the policy's keys has an attribute that rows add.
@@ -192,8 +208,6 @@ pub fn is_valid_date(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use alloc::format;
-
     use super::*;
     use crate::MAX_QUOTA;
 

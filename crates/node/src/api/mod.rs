@@ -5,6 +5,7 @@
 
 pub mod admin;
 mod choice;
+mod credential;
 #[cfg(feature = "envoy")]
 pub mod grpc;
 pub mod http;

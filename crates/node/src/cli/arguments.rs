@@ -243,6 +243,9 @@ pub(crate) struct Credit {
     /// A unique key, such as a support ticket number. Retrying with the same key does not add the credit again.
     #[arg(long, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
+    /// Credit a customer or billing day that neither the customer directory nor the store knows.
+    #[arg(long)]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) selector: CallerSelector,
 }
@@ -313,6 +316,9 @@ pub(crate) struct Import {
     /// List the rows that name no caller, or whose labels disagree with their `id`, and import the rest.
     #[arg(long)]
     pub(crate) skip_unknown: bool,
+    /// Import customers and billing days that neither the customer directory nor the store knows.
+    #[arg(long)]
+    pub(crate) force: bool,
     /// An export in either format, or a CSV with a header such as `customer,used`.
     pub(crate) file: PathBuf,
 }

@@ -87,7 +87,7 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
 
 /// Adds units to a caller's quota and prints the new total.
 pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
-    let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "amount": args.amount });
+    let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "amount": args.amount, "force": args.force });
     let body = select_caller(&args.selector.caller, options)?;
     let mut node = admin(&args.node);
     node.idempotency_key = args.idempotency_key.as_deref();

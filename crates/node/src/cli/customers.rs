@@ -11,7 +11,7 @@ use tidegate_core::policy::PolicySet;
 use tidegate_limiter::config::MAX_FILE_BYTES;
 use tidegate_node::{
     config::{CustomersConfig, NodeConfig},
-    customers::{self, Customers, Directory},
+    customers::{self, Customers, Directory, Needs, Report},
 };
 use tidegate_system::files::directory_of;
 
@@ -44,7 +44,7 @@ impl CustomerSettings {
         for (name, value) in &mut settings.customers {
             match (name.as_str(), value.strip_prefix("file:")) {
                 ("source", Some(path)) => *value = format!("file:{}", home.join(path).display()),
-                ("ca" | "cert" | "key", _) => *value = home.join(&*value).display().to_string(),
+                ("ca" | "cert" | "key" | "password_file", _) => *value = home.join(&*value).display().to_string(),
                 _ => {}
             }
         }
@@ -84,17 +84,16 @@ pub(super) fn load(
 ) -> Result<(Customers, PolicySet), CliError> {
     let failed = |error| CliError::usage(format_args!("cannot read {}: {error}", config.source));
     let directory = Arc::new(Directory::new(config));
-    let read = customers::read_all(&config.source, &directory, Arc::new(policies.clone()));
+    let read = customers::read_all(&config.source, &directory, Needs::of(policies.clone().into(), None).into());
     let reading = runtime()?.block_on(read).map_err(failed)?;
-    let invalid = reading.invalid.clone();
-    reading.commit(|_| ()).map_err(failed)?;
+    let Report { invalid, warnings, .. } = reading.commit(false, 0, |_| ()).map_err(failed)?;
 
     if invalid.count > 0 {
         print_error(&format_args!("warning: {} has {invalid}", config.source));
     }
     let outline = directory.outline().expect("a read was committed");
-    for warning in policies.directory_warnings(&outline) {
+    for warning in warnings {
         print_error(&format_args!("warning: {warning}"));
     }
-    Ok((Customers(Some(directory)), policies.with_directory(&outline).0))
+    Ok((Customers(Some(directory)), policies.with_directory(&outline)))
 }

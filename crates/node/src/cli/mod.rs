@@ -17,6 +17,7 @@ pub(crate) mod exit;
 pub(crate) mod export;
 mod export_csv;
 pub(crate) mod files;
+pub(crate) mod held_customers;
 pub(crate) mod import;
 pub(crate) mod incidents;
 pub(crate) mod open_files;

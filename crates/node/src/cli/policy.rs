@@ -14,7 +14,7 @@ use tidegate_core::{
 use tidegate_node::{
     api::http::{DescribedRequest, Gateway},
     config::{EnvoyConfig, NodeConfig},
-    customers::Customers,
+    customers::{Customers, ignored_customer_header},
     jwt::TokenVerifier,
     policies::{PolicyTexts, Strictness, read_path},
     policy_summary::{patterns_text, window_text},
@@ -109,6 +109,10 @@ pub(crate) fn explain(arguments: &Explain) -> Result<Exit, CliError> {
         (None, Some(directory)) => customers::load(directory, &policies)?,
         (file, _) => with_customers(policies, file.as_deref())?,
     };
+    let outline = customers.0.as_ref().and_then(|directory| directory.outline());
+    if let Some(warning) = outline.and_then(|it| ignored_customer_header(&it, &config.identity)) {
+        print_error(&format_args!("warning: {warning}"));
+    }
     let policies = Arc::new(policies);
     policies.set_time(ClusterTime(clock::unix_millis() * 1_000));
 
@@ -144,6 +148,11 @@ pub(crate) fn explain(arguments: &Explain) -> Result<Exit, CliError> {
                 added.iter().map(|(name, value)| format!("{name}={value}")).collect();
             output::line(&sanitize(&format!("The customer directory adds {}.", pairs.join(", "))));
         }
+    }
+
+    if policies.denies_unknown_key(&attributes) {
+        output::line("The request is denied with `unknown_key`, because a policy needs its customer.");
+        return Ok(Exit::Done);
     }
 
     let explained = policies.explain(&attributes);
@@ -248,7 +257,7 @@ fn limit_line(explained: &ExplainedLimit<'_>) -> String {
         QuotaSource::Limit => String::new(),
         source => format!(" ({source} instead of {quota})"),
     };
-    let applied = match explained.applied {
+    let applied = match explained.applied.as_deref() {
         None => "unlimited".to_owned(),
         Some(limit) if limit.ceiling() == 0 => "blocked".to_owned(),
         Some(limit) => {

@@ -11,6 +11,8 @@ pub struct CustomersConfig {
     pub by: String,
     /// Whether that column has the SHA-256 digest of the key in hex, rather than the key.
     pub is_hashed: bool,
+    /// Whether a key without a row is checked like a request without a key, rather than denied.
+    pub allows_unknown_keys: bool,
 }
 
 /// The source of a customer directory. `Display` omits credentials.

@@ -183,8 +183,10 @@ pub struct IdentityConfig {
     pub decode_slashes: bool,
     /// The status code for denials: 400 to 499.
     pub deny_status: StatusCode,
-    /// Attributes read from headers. No two share a header.
+    /// Attributes read from headers. No two share a header, and only `api_key` may have several.
     pub headers: Vec<AttributeHeader>,
+    /// The attributes of the customer directory that a gateway may set.
+    pub trusted_attributes: Vec<String>,
     /// JWT verification settings. If `None`, tokens are ignored.
     pub jwt: Option<JwtConfig>,
 }
@@ -241,12 +243,18 @@ impl Default for IdentityConfig {
             decode_slashes: false,
             deny_status: StatusCode::TOO_MANY_REQUESTS,
             headers: headers.into(),
+            trusted_attributes: Vec::new(),
             jwt: None,
         }
     }
 }
 
 impl IdentityConfig {
+    /// The headers that may have a request's key, in order.
+    pub fn key_headers(&self) -> impl Iterator<Item = &str> {
+        self.headers.iter().filter(|one| one.attribute == tidegate_core::policy::API_KEY).map(|one| &*one.header)
+    }
+
     /// Whether a proxy at this address is trusted to report its client's address.
     pub fn trusts(&self, proxy: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(proxy))

@@ -231,6 +231,12 @@ pub(super) struct PoliciesTable {
     /// The private key for `policies.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) key: Option<SpannedText>,
+    /// The name in the database's certificate, if that is not its host.
+    #[schemars(with = "Option<String>")]
+    pub(super) tls_name: Option<SpannedText>,
+    /// A file with the database user's password. It is read for each new connection.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) password_file: Option<SpannedText>,
     /// Rolls out policy changes to a share of callers first, and rolls them back if too many are denied. Use the same
     /// settings on all nodes.
     pub(super) canary: Option<CanaryTable>,
@@ -240,7 +246,7 @@ pub(super) struct PoliciesTable {
 #[serde(deny_unknown_fields)]
 pub(super) struct CustomersTable {
     /// Where the rows are: `file:PATH` for a CSV file with a header, or `postgres://user@host/db`. For TLS, add
-    /// `sslmode=require`.
+    /// `sslmode=require`, or `sslmode=verify-ca` to accept any name that `ca` has signed.
     #[schemars(with = "syntax::CustomerSource")]
     pub(super) source: SpannedText,
     /// The attribute that finds a row, and the name of its column.
@@ -249,6 +255,9 @@ pub(super) struct CustomersTable {
     /// `sha256` if that column has the digest of the key in hex, rather than the key.
     #[schemars(with = "Option<String>", extend("enum" = ["sha256"]))]
     pub(super) hash: Option<SpannedText>,
+    /// `deny` or `allow` a key without a row, if a policy needs one of the directory's columns.
+    #[schemars(with = "Option<String>", extend("enum" = ["deny", "allow"]), extend("default" = "deny"))]
+    pub(super) unknown_keys: Option<SpannedText>,
     /// The query that selects all rows. Required with PostgreSQL.
     #[schemars(with = "Option<String>")]
     pub(super) query: Option<SpannedText>,
@@ -264,6 +273,12 @@ pub(super) struct CustomersTable {
     /// The private key for `customers.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) key: Option<SpannedText>,
+    /// The name in the database's certificate, if that is not its host.
+    #[schemars(with = "Option<String>")]
+    pub(super) tls_name: Option<SpannedText>,
+    /// A file with the database user's password. It is read for each new connection.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) password_file: Option<SpannedText>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -420,14 +435,28 @@ pub(super) struct IdentityTable {
     /// Attributes and their headers, such as `{ tier = "X-Plan" }`, or `{ ip = "CF-Connecting-IP" }` behind a CDN.
     /// `{ ip = "Forwarded" }` reads RFC 7239's header. By default, `api_key`, `user` and `tenant` come from `X-API-Key`,
     /// `X-User-ID` and `X-Tenant-ID`. Clients can forge them, so your gateway must set or verify each.
-    /// `host` is converted to lower case, without its port or trailing dot.
+    /// `host` is converted to lower case, without its port or trailing dot. `api_key` may have a list, such as
+    /// `["X-API-Key", "Authorization"]`.
     #[serde(default)]
-    #[schemars(with = "BTreeMap<String, syntax::HeaderName>")]
-    pub(super) headers: BTreeMap<String, SpannedText>,
+    #[schemars(with = "BTreeMap<String, HeaderNames>")]
+    pub(super) headers: BTreeMap<String, Spanned<HeaderNames>>,
+    /// The customer directory's attributes that your gateway always sets or removes itself, such as `["customer"]`. The
+    /// others are never taken from headers or Envoy's descriptors.
+    #[serde(default)]
+    #[schemars(with = "Vec<String>")]
+    pub(super) trusted_attributes: Vec<String>,
     /// Verifies JWTs and maps their claims to attributes. Without a valid token, these attributes are absent and cannot
     /// be supplied by headers. Tokens must have `exp`; 60 s of clock skew is tolerated.
     #[schemars(with = "Option<JwtTable>")]
     pub(super) jwt: Option<Spanned<JwtTable>>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "a header's name, or a list of them")]
+#[schemars(inline)]
+pub(super) enum HeaderNames {
+    One(#[schemars(with = "syntax::HeaderName")] String),
+    Several(#[schemars(with = "Vec<syntax::HeaderName>")] Vec<String>),
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]

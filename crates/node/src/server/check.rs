@@ -14,7 +14,7 @@ use super::{
     parts::{listener_tls, token_verifier},
     policies,
 };
-use crate::config::{CustomerSource, NodeConfig};
+use crate::{config::{CustomerSource, NodeConfig}, customers::cache};
 
 /// Validates the files that `config` references, without opening connections or writing anything.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {
@@ -46,7 +46,11 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     {
         errors.extend(missing_directory("store.snapshot", &snapshot.path));
     }
-    if let Some(CustomerSource::File(path)) = config.customers.as_ref().map(|it| &it.source) {
+    let has_copy = config.limiter.state_dir.path().is_some_and(|path| path.join(cache::FILE).is_file());
+    if let Some(CustomerSource::File(path)) = config.customers.as_ref().map(|it| &it.source)
+        // A start would use the copy, and report the source.
+        && !has_copy
+    {
         let error = File::open(path).err();
         errors.extend(
             error.map(|it| format!("cannot read {} (`customers.source`): {it}", path.display())),

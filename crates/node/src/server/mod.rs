@@ -112,15 +112,17 @@ impl Server {
     }
 
     async fn assemble(config: NodeConfig, options: Options) -> Result<Self, ServerError> {
-        let customers = NodeCustomers::load(&config);
         let mut source = None;
-        let mut policies = None;
         if let Some(own) = config.policies.clone() {
-            let mut first = InitialPolicies::load(&own, &config).await?;
-            first.state.directory = customers.as_ref().and_then(|it| it.directory.outline());
-            policies = Some(first.state.in_force(&own));
+            let first = InitialPolicies::load(&own, &config).await?;
             source = Some((own, first));
         }
+        let newest = source.as_ref().map(|(_, first)| Arc::clone(&first.state.rollout.newest().set));
+        let customers = NodeCustomers::load(&config, newest.unwrap_or_default());
+        let policies = source.as_mut().map(|(own, first)| {
+            first.state.directory = customers.as_ref().and_then(|it| it.directory.outline());
+            first.state.in_force(own)
+        });
         let descriptors = descriptors::read_configured(&config)?;
         let token_keys = TokenKeys::new(token_verifier(&config)?);
         let tls = listener_tls(&config)?.map(Arc::new);
@@ -164,6 +166,9 @@ impl Server {
         let control = || Arc::clone(tasks.control());
         let limiter = tasks.control().limiter();
         let own = tasks.control().config();
+        if let Some(customers) = &customers {
+            limiter.set_directory(customers.clone());
+        }
         #[cfg(feature = "webhooks")]
         let webhooks = config.webhook.as_ref().map(|webhook| Webhooks::new(webhook, own, limiter));
         let status = Arc::new(NodeStatus {
@@ -172,7 +177,7 @@ impl Server {
             gate: CallerGate::new(control()),
             listeners: Listeners::new(&config.listen),
             policies: source.map(|(own, first)| {
-                NodePolicies::new(own, config.clone(), first, control(), tasks.fleet().clone())
+                NodePolicies::new(own, config.clone(), first, control(), tasks.fleet().clone(), customers.clone())
             }),
             customers,
             descriptors: NodeDescriptors::new(config.clone(), control()),

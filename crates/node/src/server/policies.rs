@@ -20,10 +20,10 @@ use tidegate_system::{
     clock,
     reload_state::{ReloadState, run_blocking},
 };
-use tokio::{sync::watch, time};
+use tokio::{runtime::Handle, sync::watch, time};
 use tracing::{info, warn};
 
-use super::{billed_usage, canary};
+use super::{billed_usage, canary, customers::NodeCustomers};
 use crate::{
     api::admin::{PolicyControl, PolicyStatus, ProblemKind, VersionView},
     config::{NodeConfig, PolicyConfig, SourceAddress},
@@ -51,6 +51,7 @@ pub(super) struct NodePolicies {
     node: NodeConfig,
     pub(super) control: Arc<LimiterControl>,
     fleet: Fleet,
+    customers: Option<Arc<NodeCustomers>>,
     pub(super) reload: ReloadState,
     /// Whether the last read was rejected for a reason that may pass by itself.
     needs_recheck: AtomicBool,
@@ -79,8 +80,6 @@ pub(super) struct PolicyState {
     pub(super) ignored_rows: IgnoredRows,
     /// The customer directory, whose quotas also apply to both versions.
     pub(super) directory: Option<Arc<DirectoryOutline>>,
-    /// How many of its sets of quotas some limit cannot count.
-    ignored_quotas: usize,
     /// Why the source is unreachable, if it is.
     pub(super) outage: Option<String>,
     /// Why the cache cannot be written.
@@ -158,7 +157,6 @@ impl InitialPolicies {
             table,
             ignored_rows,
             directory: None,
-            ignored_quotas: 0,
             outage,
             cache_error: None,
             row_cache_error,
@@ -173,9 +171,7 @@ impl PolicyState {
     pub(super) fn in_force(&mut self, config: &PolicyConfig) -> PolicySet {
         let set = self.with_rows(self.rollout.in_force(config.canary.as_ref()));
         let Some(directory) = &self.directory else { return set };
-        let (set, ignored) = set.with_directory(directory);
-        self.ignored_quotas = ignored;
-        set
+        set.with_directory(directory)
     }
 
     fn with_rows(&mut self, set: PolicySet) -> PolicySet {
@@ -211,6 +207,7 @@ impl NodePolicies {
         mut first: InitialPolicies,
         control: Arc<LimiterControl>,
         fleet: Fleet,
+        customers: Option<Arc<NodeCustomers>>,
     ) -> Arc<Self> {
         first.state.cache_error = write_cache(config.cache.as_deref(), &first.state.rollout);
         Arc::new(Self {
@@ -218,6 +215,7 @@ impl NodePolicies {
             node,
             control,
             fleet,
+            customers,
             reload: ReloadState::new("policies"),
             needs_recheck: AtomicBool::default(),
             change: Mutex::default(),
@@ -235,12 +233,8 @@ impl NodePolicies {
     pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
         let state = self.state();
         let ignored = state.ignored_rows_text();
-        let PolicyState { rollout, outage, cache_error, row_cache_error, ignored_quotas, .. } =
+        let PolicyState { rollout, outage, cache_error, row_cache_error, .. } =
             state;
-        let uncountable = (ignored_quotas > 0).then(|| {
-            let text = "a limit cannot count some quotas of the customer directory, so those customers get their tier's";
-            (ProblemKind::CustomerDirectory, text.to_owned())
-        });
         let outage = outage.map(|reason| format!("{reason}. The last good policies stay in force"));
         let premature = rollout.is_premature.then(|| {
             "this node has started without its cache, and enforces policies that other nodes have not released. Stop \
@@ -255,7 +249,6 @@ impl NodePolicies {
             .map(|reason| (ProblemKind::PolicySource, reason));
         of_source
             .chain(rollback.map(|reason| (ProblemKind::RolledBack, reason)))
-            .chain(uncountable)
             .chain(routes.map(|error| (ProblemKind::IneffectivePolicy, error)))
             .collect()
     }
@@ -296,6 +289,21 @@ impl NodePolicies {
         result
     }
 
+    /// Has the customer directory read any further columns that `new` uses. Fails if a limit would lose its contracts.
+    fn prepare_directory(&self, rollout: &Rollout, new: &PolicyVersion) -> Result<(), LoadError> {
+        let Some(customers) = self.customers.clone() else { return Ok(()) };
+        if let Some(outline) = customers.directory.outline()
+            && let Some(error) = outline.lost_column(&rollout.current().set, &new.set)
+        {
+            return Err(LoadError::Invalid(vec![error]));
+        }
+
+        // As a task, so that a runtime that shuts down cancels it and releases this thread.
+        let (runtime, in_force, set) = (Handle::current(), self.control.limiter().policies(), Arc::clone(&new.set));
+        let _ = runtime.block_on(runtime.spawn(async move { customers.prepare_for(in_force, set).await }));
+        Ok(())
+    }
+
     /// Handles the result of a read. Client rows are applied even if the policies are invalid.
     fn handle_read(&self, mut read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
         let outage = outage_of(&read, &self.config);
@@ -321,6 +329,7 @@ impl NodePolicies {
                 Some(_) => billed_usage::reject_any_drop(&rollout, &new)?,
                 None => billed_usage::reject_loss(&self.fleet, &rollout, &new)?,
             }
+            self.prepare_directory(&rollout, &new)?;
             Ok(new)
         });
         self.needs_recheck.store(matches!(new, Err(LoadError::MayDropUsage(_))), Ordering::Relaxed);

@@ -61,8 +61,7 @@ impl NodeStatus {
         for (kind, reason) in self.policies.iter().flat_map(|policies| policies.problems()) {
             add(kind, reason);
         }
-        let in_force = self.control.limiter().policies();
-        for (kind, reason) in self.customers.iter().flat_map(|it| it.problems(&in_force)) {
+        for (kind, reason) in self.customers.iter().flat_map(|it| it.problems()) {
             add(kind, reason);
         }
         for reason in self

@@ -18,7 +18,7 @@ use tidegate_system::secret::BearerToken;
 use tidegate_webhook::{Notifier, Webhooks};
 
 use super::{
-    customers::NodeCustomers,
+    customers::{Announce, NodeCustomers},
     descriptors::NodeDescriptors,
     listeners::{CallerGate, Listeners},
     policies::NodePolicies,
@@ -58,7 +58,13 @@ impl NodeStatus {
     /// Keeps the customer directory current, if there is one. Never returns.
     pub(super) async fn follow_customers(&self, requests: tokio::sync::watch::Receiver<()>) {
         if let Some(customers) = &self.customers {
-            Box::pin(customers.keep_current(requests, &self.control, self.policies.as_ref())).await;
+            let policies = self.policies.clone();
+            let announce: Announce = Arc::new(move |outline| {
+                if let Some(policies) = &policies {
+                    policies.update(|state| state.directory = Some(Arc::clone(outline)));
+                }
+            });
+            Box::pin(customers.keep_current(requests, &self.control, &announce)).await;
         }
         std::future::pending::<()>().await;
     }

@@ -9,11 +9,12 @@ use super::{OWN_DIRECTORY, folder::Folder, validate::has_variable};
 use crate::cli::customers::CustomerSettings;
 
 /// The settings that may name a file, each with the prefix of its path and the name of the copy.
-const FILES: [(&str, &str, &str); 4] = [
+const FILES: [(&str, &str, &str); 5] = [
     ("source", "file:", "customers.csv"),
     ("ca", "", "customers-ca.pem"),
     ("cert", "", "customers-cert.pem"),
     ("key", "", "customers-key.pem"),
+    ("password_file", "", "customers-password"),
 ];
 
 /// Copies the files of `--customers` to the folder, and returns a `[customers]` table that names the copies.

@@ -15,10 +15,10 @@ use futures_util::{StreamExt as _, stream};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tidegate_core::policy::MAX_LABEL_BYTES;
+use tidegate_core::policy::{MAX_LABEL_BYTES, split_credential};
 use tidegate_limiter::{
     fleet::{
-        CallerUse, Export, ExportOptions, ExportRow, ExportWindow, Fleet, FleetStatus, FreedMemory,
+        AcceptedChanges, CallerUse, Export, ExportOptions, ExportRow, ExportWindow, Fleet, FleetStatus, FreedMemory,
         LimitChoice, MAX_TOP, QueryError, RegionChange, RegionsReport, SearchResult, TopCallers,
     },
     internal::{CallerId, RankBy},
@@ -100,6 +100,7 @@ pub(super) fn routes<S>(fleet: Fleet) -> Router<S> {
         .route("/v1/cluster/status", get(fleet_status))
         .route("/v1/traffic", get(traffic))
         .route("/v1/credit", post(credit))
+        .route("/v1/customers/accept", post(accept_customers))
         .route("/v1/store/free", post(free))
         .route("/v1/cluster/regions", get(regions).post(change_regions))
         .merge(super::incidents::routes())
@@ -135,6 +136,18 @@ async fn change_regions(
     let detail = json!(change).to_string();
     let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("change_regions") };
     to_response(actor.track(&[event], fleet.change_regions(Some(&change))).await)
+}
+
+/// Accept a large change to the customer directory.
+///
+/// Every node applies the removals and emptied cells that it has [held back](customers.md#large-removals).
+#[utoipa::path(
+    post, path = "/v1/customers/accept", tag = "operators", security(("operator" = [])),
+    responses((status = 200, description = "How much was held back.", body = AcceptedChanges)),
+)]
+async fn accept_customers(State(fleet): State<Fleet>, Extension(actor): Extension<Actor>) -> Response {
+    actor.record(&AuditEvent::new("accept_customers"));
+    response::json(StatusCode::OK, &fleet.accept_held_customers().await)
 }
 
 /// Free a policy's memory.
@@ -230,7 +243,9 @@ async fn search(
     if !(1..=MAX_LABEL_BYTES).contains(&name.len()) {
         return Err(HttpProblem::field("name", format!("expected 1 to {MAX_LABEL_BYTES} bytes")));
     }
-    to_response(fleet.search(&name).await)
+    // A search matches parts of labels, so the key alone finds it with any scheme.
+    let key = Some(split_credential(&name).1).filter(|key| !key.is_empty());
+    to_response(fleet.search(key.unwrap_or(&name)).await)
 }
 
 /// Read one caller's usage across all regions.

@@ -18,7 +18,8 @@ use tidegate_limiter::{
 use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::selector::{Labels, Resolver, Selector, as_attributes, audit_event, tier_warning};
+use super::callers::problem;
+use super::selector::{Labels, NamedCaller, Resolver, Target, audit_event, tier_warning};
 use crate::{
     api::{
         choice::ChoiceError,
@@ -48,6 +49,9 @@ struct CreditRequest {
     /// The units to add.
     #[schema(minimum = 1, maximum = 9007199254740991_u64)]
     amount: u64,
+    /// Accepts a customer or billing day that neither the customer directory nor the store knows.
+    #[serde(default)]
+    force: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -83,6 +87,7 @@ struct CreditResponse<'a> {
             "policy": "plan", "limit": "monthly", "scope": "global", "key": {"api_key": "k"}, "credit": 500,
             "quota": 1500, "used": 1, "until": "2027-01-01T00:00:00Z"
         })),
+        (status = 404, description = "No limit matches, or the customer or its billing day is unknown."),
         (status = 409, description = "Several limits match, the limit is not a fixed window, or the caller is \
             unlimited, blocked or already has 24 credits."),
         (status = 503, description = "The credit may have been applied. Retry with the same key."),
@@ -95,15 +100,14 @@ pub(super) async fn credit(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let (idempotency_key, body) = key_and_body(request).await?;
-    let CreditRequest { name, id, attributes, policy, limit, region, amount } = parse_body(&body)?;
+    let CreditRequest { name, id, attributes, policy, limit, region, amount, force } = parse_body(&body)?;
     if !(1..=MAX_QUOTA).contains(&amount) {
         return Err(HttpProblem::field("amount", format!("expected 1 to {MAX_QUOTA}")));
     }
 
-    let mut attributes = as_attributes(&attributes);
-    let row = customers.find(&attributes);
-    row.add_to(&mut attributes);
+    let named = NamedCaller::new(Some(&fleet), &customers, name, id, attributes).await;
     let policies = fleet.limiter().policies();
+    let attributes = named.attributes(&policies);
     let resolver = Resolver {
         fleet: Some(&fleet),
         policies: &policies,
@@ -112,7 +116,7 @@ pub(super) async fn credit(
         limit: limit.as_deref(),
     };
     let mut targets =
-        resolver.targets(Selector::new(name.as_deref(), id.as_deref(), &attributes)?).await?;
+        resolver.targets(named.selector(&attributes)?).await?;
 
     // Burst limits cannot be credited, so they do not make the request ambiguous.
     if targets.iter().any(|(_, limit)| limit.algorithm == Algorithm::FixedWindow) {
@@ -123,6 +127,10 @@ pub(super) async fn credit(
             targets.iter().map(|(caller, limit)| format!("{}/{}", caller.policy.name, limit.name));
         return Err(ChoiceError::SeveralLimits(names.collect::<Vec<_>>().join(", ")).into());
     };
+
+    if !force {
+        require_known(&fleet, &customers, target).await?;
+    }
 
     let key = idempotency_key.as_deref();
     let pending = async {
@@ -148,6 +156,30 @@ pub(super) async fn credit(
         warning: tier_warning(caller),
     };
     Ok(response::json(StatusCode::OK, &body))
+}
+
+/// Fails if neither the directory nor the store knows the caller with this billing day, since a credit cannot be revoked.
+async fn require_known(fleet: &Fleet, customers: &Customers, (caller, limit): &Target<'_>) -> Result<(), HttpProblem> {
+    let attributes = caller.known_attributes();
+    let outline = customers.0.as_ref().and_then(|directory| directory.outline());
+    if !outline.is_some_and(|it| it.should_list(caller.policy, &attributes)) || caller.is_stored(limit) {
+        return Ok(());
+    }
+    let row = customers.find(&attributes);
+    if row.is_found() && caller.has_period_of(limit, &row.added_to(&attributes)) {
+        return Ok(());
+    }
+
+    let usage = fleet.usage_of(caller).await.map_err(|error| problem(&error))?;
+    if usage.limits.iter().any(|entry| *entry.limit == *limit.name && entry.used > 0) {
+        return Ok(());
+    }
+    let subject = if row.is_found() { "billing day" } else { "customer" };
+    let detail = format!(
+        "neither the customer directory nor the store knows this {subject}, so nothing was credited: correct it, or send \
+         `force` (--force)"
+    );
+    Err(HttpProblem::new(StatusCode::NOT_FOUND, detail))
 }
 
 fn remote_problem(error: QueryError) -> HttpProblem {

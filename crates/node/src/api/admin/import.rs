@@ -2,7 +2,7 @@
 
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-use tidegate_limiter::fleet::{Fleet, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS};
+use tidegate_limiter::fleet::{Fleet, ImportOptions, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS};
 use tidegate_listener::{body::MAX_BATCH_BYTES, problem::HttpProblem, response};
 use utoipa::ToSchema;
 
@@ -19,6 +19,9 @@ pub(super) struct ImportRequest {
     /// Only validates the rows.
     #[serde(default)]
     dry_run: bool,
+    /// Accepts customers and billing days that neither the customer directory nor the store knows.
+    #[serde(default)]
+    force: bool,
     /// Exported rows, or only `attributes` and `used`.
     #[schema(max_items = 256)]
     rows: Vec<ImportRow>,
@@ -51,7 +54,8 @@ pub(super) async fn import(
     }
 
     let choice = LimitChoice { policy: request.policy.as_deref(), limit: request.limit.as_deref() };
-    let plan = fleet.plan_import(choice, &request.rows, request.dry_run).await;
+    let options = ImportOptions { dry_run: request.dry_run, force: request.force };
+    let plan = fleet.plan_import(choice, &request.rows, options).await;
     let plan = plan.map_err(|error| problem(&error))?;
 
     let mut events = Vec::new();

@@ -131,6 +131,7 @@ type AdminState = State<Arc<dyn Admin>>;
     overrides::set_overrides,
     overrides::remove_overrides,
     overrides::restore_overrides,
+    callers::accept_customers,
     callers::free,
     callers::top,
     callers::export,

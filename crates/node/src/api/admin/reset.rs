@@ -12,7 +12,7 @@ use super::{
     Admin, AdminState,
     json_body::JsonBody,
     selector::{
-        Labels, Resolver, Selector, Target, as_attributes, audit_event, request_limits,
+        Labels, NamedCaller, Resolver, Target, audit_event, request_limits,
         require_one_period,
     },
 };
@@ -104,18 +104,17 @@ pub(super) async fn reset(
     let ResetRequest { name, id, attributes, request_limit, policy, limit, keep_billed, dry_run } =
         request;
 
-    let mut attributes = as_attributes(&attributes);
-    let row = node.customers().find(&attributes);
-    row.add_to(&mut attributes);
-    let limits = request_limits(request_limit, &attributes)?;
+    let fleet = node.fleet();
+    let named = NamedCaller::new(fleet.as_ref(), &node.customers(), name, id, attributes).await;
     let mut policies = node.policies();
+    let attributes = named.attributes(&policies);
+    let limits = request_limits(request_limit, &attributes)?;
     if !limits.is_empty() {
         let resolved = policies
             .resolve_limits(&attributes, &limits)
             .map_err(|error| to_problem(PlanError::RequestLimit(error.into())))?;
         policies = PolicySet::new(resolved).into();
     }
-    let fleet = node.fleet();
     let resolver = Resolver {
         fleet: fleet.as_ref(),
         policies: &policies,
@@ -124,7 +123,7 @@ pub(super) async fn reset(
         limit: limit.as_deref(),
     };
     let selected =
-        resolver.limits(Selector::new(name.as_deref(), id.as_deref(), &attributes)?).await?;
+        resolver.limits(named.selector(&attributes)?).await?;
     let mut names: Vec<_> = selected.iter().map(|(caller, _)| &*caller.policy.name).collect();
     names.dedup();
 

@@ -1,13 +1,13 @@
 //! Resolves a caller from a name, an ID or attributes.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use axum::http::StatusCode;
 use futures_util::future::{join_all, try_join_all};
 use tidegate_core::{
     ids::Secret,
     policy::{
-        Attributes, Limit, MAX_LABEL_BYTES, PolicyExplanation, PolicySet, RequestLimit, attribute,
+        API_KEY, Attributes, CUSTOMER, Limit, MAX_LABEL_BYTES, QUOTA_PREFIX, credential_forms, Lookup, PolicyExplanation, PolicySet, RequestLimit, attribute,
     },
 };
 use tidegate_limiter::{
@@ -21,9 +21,11 @@ use super::callers::problem;
 use crate::{
     api::{
         choice::{ChoiceError, choose_among},
+        credential::counted_key,
         http::{errors::to_problem, json::LimitObject},
     },
     audit::AuditEvent,
+    customers::{CustomerRow, Customers},
 };
 
 pub(super) type Labels = BTreeMap<String, String>;
@@ -40,6 +42,61 @@ pub(super) fn request_limits(
     Ok(limit.into_iter().map(Into::into).collect())
 }
 
+/// A caller as an operator has named it, with its row in the customer directory.
+pub(super) struct NamedCaller {
+    name: Option<String>,
+    id: Option<String>,
+    given: Labels,
+    pub(super) row: CustomerRow,
+}
+
+impl NamedCaller {
+    pub(super) async fn new(
+        fleet: Option<&Fleet>,
+        customers: &Customers,
+        mut name: Option<String>,
+        id: Option<String>,
+        mut given: Labels,
+    ) -> Self {
+        // The directory also knows the customers that have sent no request yet.
+        let is_listed = |name: &mut String| customers.find(&[(CUSTOMER, name.as_str())]).is_found();
+        if id.is_none() && given.is_empty() {
+            given.extend(name.take_if(is_listed).map(|name| (CUSTOMER.to_owned(), name)));
+        }
+        if let Some(fleet) = fleet.filter(|_| customers.by().is_none()) {
+            let counted = counted_key(fleet.limiter(), &as_attributes(&given)).await;
+            given.extend(counted.map(|key| (API_KEY.to_owned(), key)));
+        }
+        Self { row: customers.find(&as_attributes(&given)), name, id, given }
+    }
+
+    /// The attributes of the caller's next check, except that a given date selects its own billing period.
+    pub(super) fn attributes(&self, policies: &PolicySet) -> Vec<(&str, &str)> {
+        let mut attributes = as_attributes(&self.given);
+        self.row.add_to(&mut attributes);
+        for (name, date) in self.given.iter().filter(|(name, _)| policies.billing_dates().any(|date| date == *name)) {
+            attributes.retain(|(own, _)| own != name);
+            attributes.push((name, date));
+        }
+        attributes
+    }
+
+    /// `attributes` are the result of [`attributes`](Self::attributes).
+    pub(super) fn selector<'a>(&'a self, attributes: &'a Attributes<'a>) -> Result<Selector<'a>, HttpProblem> {
+        if self.given.len() > MAX_ATTRIBUTES {
+            return Err(HttpProblem::field("attributes", format!("expected at most {MAX_ATTRIBUTES}")));
+        }
+        match (&self.name, &self.id, attributes) {
+            (None, None, _) => Ok(Selector::Attributes(attributes)),
+            (Some(name), None, []) => Ok(Selector::Name(name)),
+            (None, Some(id), []) => {
+                id.parse::<CallerId>().map(Selector::Id).map_err(|error| HttpProblem::field("id", error.to_string()))
+            }
+            _ => Err(HttpProblem::field("body", "expected only one of `name`, `id` and `attributes`")),
+        }
+    }
+}
+
 /// How a request identifies a caller.
 #[derive(Clone, Copy)]
 pub(super) enum Selector<'a> {
@@ -47,33 +104,6 @@ pub(super) enum Selector<'a> {
     Name(&'a str),
     Id(CallerId),
     Attributes(&'a Attributes<'a>),
-}
-
-impl<'a> Selector<'a> {
-    pub(super) fn new(
-        name: Option<&'a str>,
-        id: Option<&str>,
-        attributes: &'a Attributes<'a>,
-    ) -> Result<Self, HttpProblem> {
-        if attributes.len() > MAX_ATTRIBUTES {
-            return Err(HttpProblem::field(
-                "attributes",
-                format!("expected at most {MAX_ATTRIBUTES}"),
-            ));
-        }
-        match (name, id, attributes) {
-            (None, None, _) => Ok(Self::Attributes(attributes)),
-            (Some(name), None, []) => Ok(Self::Name(name)),
-            (None, Some(id), []) => id
-                .parse()
-                .map(Self::Id)
-                .map_err(|error| HttpProblem::field("id", error.to_string())),
-            _ => Err(HttpProblem::field(
-                "body",
-                "expected only one of `name`, `id` and `attributes`",
-            )),
-        }
-    }
 }
 
 /// Callers that were found in the store.
@@ -191,16 +221,27 @@ impl<'a> Resolver<'a> {
                 Ok(Matches { callers: caller.into_iter().collect(), incomplete: None })
             }
             Selector::Name(name) => {
-                self.search(name, |labels| identifying(labels).any(|(_, value)| value == name))
-                    .await
+                let shows_keys = self.policies.policies.iter().any(|it| it.labels.iter().any(|label| **label == *API_KEY));
+                let others = credential_forms(name).filter(|form| shows_keys && form != name);
+                let mut found = Matches::default();
+                for name in [name.into()].into_iter().chain(others).collect::<Vec<Cow<'_, str>>>() {
+                    found = self.search(&name, |labels| identifying(labels).any(|(_, value)| *value == name)).await?;
+                    if !found.callers.is_empty() {
+                        break;
+                    }
+                }
+                Ok(found)
             }
             Selector::Attributes(given) => {
                 // A billing date selects one of the caller's periods, and need not be among its labels.
                 let limits = self.policies.policies.iter().flat_map(|policy| &policy.limits);
                 let is_date =
                     |name| limits.clone().any(|limit| limit.anchor.as_deref() == Some(name));
+                // The stored labels may have other terms than the directory has now.
+                let is_listed = Lookup::Found.is_in(given);
+                let is_term = |name: &str| is_listed && (name == "tier" || name.starts_with(QUOTA_PREFIX));
                 let attributes: Vec<_> =
-                    given.iter().copied().filter(|(name, _)| !is_date(name)).collect();
+                    given.iter().copied().filter(|(name, _)| !is_date(name) && !is_term(name)).collect();
                 let attributes = &attributes;
 
                 // A search scans every profile, so skip it unless some policy shows these attributes but has another key.

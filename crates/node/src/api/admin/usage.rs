@@ -5,7 +5,7 @@ use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, QuotaSource, RequestLimit, attribute};
 use tidegate_limiter::{
-    RateLimiter as _,
+    Decision, RateLimiter as _, UsageError,
     fleet::{CallerUse, Fleet, ResolvedCaller},
 };
 use tidegate_listener::{problem::HttpProblem, response};
@@ -15,7 +15,7 @@ use super::{
     callers::problem,
     json_body::JsonBody,
     selector::{
-        Labels, Resolver, Selector, as_attributes, candidates, labels_agree, request_limits,
+        Labels, NamedCaller, Resolver, Selector, as_attributes, candidates, labels_agree, request_limits,
         tier_warning, unknown_caller,
     },
 };
@@ -64,7 +64,7 @@ struct UsageResponse<'a> {
     /// Present if a block without a policy denies all of the caller's checks, such as `run-time override on api_key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     blocked_by: Option<String>,
-    /// The attributes and quotas that the customer directory added. Present only if the key has a row.
+    /// The attributes and quotas that the customer directory added. Present only if it knows the key or the customer.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<std::collections::BTreeMap<String, String>>,
     warnings: Vec<String>,
@@ -81,13 +81,12 @@ pub(super) async fn usage(
     Extension(customers): Extension<Customers>,
     JsonBody(request): JsonBody<UsageRequest>,
 ) -> Result<Response, HttpProblem> {
-    let mut attributes = as_attributes(&request.attributes);
-    let row = customers.find(&attributes);
-    row.add_to(&mut attributes);
-    let limits = request_limits(request.request_limit, &attributes)?;
-    let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
-
+    let named = NamedCaller::new(Some(&fleet), &customers, request.name, request.id, request.attributes).await;
     let policies = fleet.limiter().policies();
+    let (attributes, row) = (named.attributes(&policies), &named.row);
+    let limits = request_limits(request.request_limit, &attributes)?;
+    let selector = named.selector(&attributes)?;
+
     let resolver = Resolver {
         fleet: Some(&fleet),
         policies: &policies,
@@ -100,12 +99,12 @@ pub(super) async fn usage(
             let mut report = UsageResponse { directory: row.shown(), ..UsageResponse::default() };
             let key =
                 customers.by().filter(|by| !row.is_found() && attribute(attributes, by).is_some());
-            report
-                .warnings
-                .extend(key.map(|by| format!("this `{by}` is not in the customer directory")));
+            let is_denied = policies.denies_unknown_key(attributes);
+            let effect = if is_denied { ", so its checks are denied" } else { "" };
+            report.warnings.extend(key.map(|by| format!("this `{by}` is not in the customer directory{effect}")));
             by_attributes(&fleet, &resolver, report, attributes, &limits).await
         }
-        _ => by_profile(&fleet, &resolver, selector).await,
+        _ => by_profile(&fleet, &customers, &resolver, selector).await,
     }
 }
 
@@ -157,6 +156,7 @@ async fn respond(
     }
     let mut decision = match limiter.usage(&dated, limits).await {
         Ok(decision) => decision,
+        Err(UsageError::Plan(_)) if in_force.denies_unknown_key(attributes) => Decision::unlimited(),
         Err(error) if callers.is_empty() || !limits.is_empty() => return Err(to_problem(error)),
         Err(error) => {
             report.warnings.push(format!("bans and shared limits are not shown: {error}"));
@@ -206,6 +206,7 @@ fn known_dates<'a>(caller: &ResolvedCaller<'a>) -> impl Iterator<Item = (&'a str
 
 async fn by_profile(
     fleet: &Fleet,
+    customers: &Customers,
     resolver: &Resolver<'_>,
     selector: Selector<'_>,
 ) -> Result<Response, HttpProblem> {
@@ -235,6 +236,8 @@ async fn by_profile(
     // Other policies may not have stored this name, but the labels may contain their key.
     let mut attributes = as_attributes(&first.labels);
     attributes.retain(|(_, value)| value.len() <= MAX_INTACT_LABEL_BYTES);
+    let row = customers.find(&attributes);
+    row.add_to(&mut attributes);
     let mut callers = found.callers;
     let stored = callers.len();
     for candidate in candidates(resolver.policies, &attributes) {
@@ -245,7 +248,7 @@ async fn by_profile(
     }
     join_all(callers[stored..].iter_mut().map(|caller| fleet.complete_caller(caller))).await;
 
-    let mut report = UsageResponse::default();
+    let mut report = UsageResponse { directory: row.shown(), ..UsageResponse::default() };
     report.warnings.extend(found.incomplete);
     respond(fleet, report, &callers, &attributes, &[]).await
 }

@@ -130,10 +130,10 @@ impl<L: RateLimiter> RateLimitService<L> {
         let mode = mode_of(request)?;
         let trace = self.http.trace(metadata);
         let trace = trace.as_ref();
-        let rows = self.rows_of(request);
+        let rows = self.rows_of(request, mode);
         let mut descriptors = descriptors::read(request)?;
         for (descriptor, row) in descriptors.iter_mut().zip(&rows) {
-            row.fill(&mut descriptor.entries);
+            row.fill(&mut descriptor.entries, &self.http.gateway.settings.trusted_attributes);
         }
         let descriptors = &descriptors;
         let call =
@@ -162,14 +162,30 @@ impl<L: RateLimiter> RateLimitService<L> {
     }
 
     /// Looks up each descriptor in the customer directory. The list is empty if there is none.
-    fn rows_of(&self, request: &RateLimitRequest) -> Vec<CustomerRow> {
-        let Some(by) = self.http.customers.by() else { return Vec::new() };
+    fn rows_of(&self, request: &RateLimitRequest, mode: QuotaMode) -> Vec<CustomerRow> {
+        let Api { customers, gateway, .. } = &*self.http;
+        if customers.by().is_none() {
+            return Vec::new();
+        }
+
+        let mut has_claim = false;
         let row_of = |descriptor: &Descriptor| {
-            let key = descriptor.entries.iter().find(|entry| entry.key == by);
-            let pair = key.map(|entry| (Cow::Borrowed(by), String::from_utf8_lossy(&entry.value)));
-            self.http.customers.find(pair.as_slice())
+            let entries = descriptor.entries.iter();
+            let mut pairs: AttributePairs<'_> =
+                entries.map(|entry| (Cow::from(&*entry.key), String::from_utf8_lossy(&entry.value))).collect();
+            has_claim |= customers.remove_claims(&mut pairs, &gateway.settings.trusted_attributes);
+            if mode == QuotaMode::Consume || descriptor.is_negative_hits {
+                customers.find_for_usage(&pairs, clock::unix_millis())
+            } else {
+                customers.find(&pairs)
+            }
         };
-        request.descriptors.iter().map(row_of).collect()
+        let mut rows: Vec<_> = request.descriptors.iter().map(row_of).collect();
+        // All descriptors describe one request, so a row for one of them is enough.
+        if has_claim && !rows.iter().any(CustomerRow::is_found) {
+            rows.iter_mut().for_each(CustomerRow::reject_claim);
+        }
+        rows
     }
 
     /// Logs a call's refunds up front. They run in the background, and can outlive the call.
@@ -213,6 +229,10 @@ impl<L: RateLimiter> RateLimitService<L> {
             .zip(costs)
             .map(|(attributes, cost)| CheckSubject { attributes, cost })
             .collect();
+        let policies = self.http.limiter.policies();
+        if mode == QuotaMode::Consume && attributes.iter().any(|one| policies.denies_unknown_key(one)) {
+            return Err(Status::invalid_argument("descriptors: the key is not in the customer directory, so its usage belongs to nobody"));
+        }
         let first = subjects.first().expect("a valid request has a descriptor");
         let check = CheckRequest::new(first.attributes, first.cost)
             .without_slots()
@@ -292,7 +312,7 @@ fn attributes_of<'a>(
         pairs.push((key.into(), value));
     }
     // Envoy may have taken any entry from its client's headers.
-    api.customers.remove_claims(&mut pairs);
+    api.customers.remove_claims(&mut pairs, &api.gateway.settings.trusted_attributes);
     if let Some(row) = row {
         row.add_to(&mut pairs);
     }

@@ -6,7 +6,7 @@ use axum::{
     extract::{Request, State},
     http::StatusCode,
 };
-use tidegate_core::check::Decision;
+use tidegate_core::check::{Decision, Purpose};
 use tidegate_limiter::{
     Attempt, CheckRequest, RateLimiter, bounds::MAX_IDEMPOTENCY_KEY_BYTES, telemetry::TraceSpan,
 };
@@ -183,7 +183,11 @@ impl<L: RateLimiter> Api<L> {
         request: CheckRequest<'_>,
         length: ResponseDetail,
     ) -> Result<RawResponse, HttpProblem> {
-        let row = self.customers.find(request.attributes);
+        let mut row = self.customers.find(request.attributes);
+        if request.idempotency_key.is_some() {
+            // Boxed so that it doesn't inflate the future of every check.
+            row = Box::pin(self.as_first_attempt(row, request, Purpose::Charge)).await;
+        }
         let attributes = row.added_to(request.attributes);
         let decision =
             self.limiter.check(request.resolved_to(&attributes)).await.map_err(to_problem)?;

@@ -10,7 +10,7 @@ use axum::{
 use serde::Serialize;
 use tidegate_core::{
     check::{
-        Charging, CheckLimits, CheckOptions, CheckSubject, Decision, MAX_DELIVERED_CHECKS, Reason,
+        Charging, CheckLimits, CheckOptions, CheckSubject, Decision, MAX_DELIVERED_CHECKS, Purpose, Reason,
     },
     ids::Secret,
     policy::PolicySet,
@@ -70,13 +70,14 @@ pub(super) async fn post<L: RateLimiter>(
     let body = json::check(&body)?.if_allowed(|| access)?;
 
     let (sent, costs) = (borrowed(&body.pairs), body.costs.borrowed());
-    let row = api.customers.find(&sent);
-    let attributes = row.added_to(&sent);
     let check = CheckRequest::new(&sent, body.cost)
         .costs(&costs)
         .limits(&body.limits)
         .idempotency_key(&*key)
-        .resolved_to(&attributes);
+        .charging(Charging::Delivered(count));
+    let row = api.as_first_attempt(api.customer_of_usage(&sent)?, check, Purpose::Charge).await;
+    let attributes = row.added_to(&sent);
+    let check = check.resolved_to(&attributes);
 
     let mut count = count.min(max_deliverable(&api.limiter.policies(), &check));
     if count == 0 {

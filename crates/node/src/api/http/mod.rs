@@ -39,6 +39,7 @@ pub(super) mod attributes;
 pub(super) mod authorize;
 mod batch;
 mod check;
+mod customer;
 mod deliver;
 mod encode;
 pub(super) mod errors;

@@ -9,7 +9,7 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tidegate_core::check::{CheckLimits, CheckOptions, CheckSubject, Reservation};
+use tidegate_core::check::{CheckLimits, CheckOptions, CheckSubject, Purpose, Reservation};
 use tidegate_limiter::config::PUBLIC_SECRET;
 use tidegate_limiter::{
     CheckRequest, RateLimiter, RefundOutcome, RefundRequest, ReportRequest, SettleError,
@@ -129,7 +129,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
         .charge_on_expiry(ON_EXPIRY_WORDS[on_expiry as usize] == "charge")
         .limits(&limits)
         .trace(trace.as_ref());
-    let row = api.customers.find(&attributes);
+    let row = api.as_first_attempt(api.customers.find(&attributes), check, Purpose::Charge).await;
     let resolved = row.added_to(&attributes);
     let decision = api.limiter.check(check.resolved_to(&resolved)).await.map_err(to_problem)?;
     let reservation = decision.reservation.as_deref();
@@ -170,7 +170,8 @@ pub(crate) async fn report<L: RateLimiter>(
         .costs(&costs)
         .limits(&limits)
         .idempotency_key(key.as_deref());
-    let row = api.customers.find(&attributes);
+    let attempt = CheckRequest::new(&attributes, cost).costs(&costs).limits(&limits).idempotency_key(key.as_deref());
+    let row = api.as_first_attempt(api.customer_of_usage(&attributes)?, attempt, Purpose::Report).await;
     let resolved = row.added_to(&attributes);
     let report = report.resolved_to(&resolved);
     let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
@@ -220,7 +221,10 @@ pub(crate) async fn settle<L: RateLimiter>(
     post, path = "/v1/refund", tag = "budgets",
     params(IdempotencyKey),
     request_body = Refund,
-    responses((status = 200, description = "The refund was applied.", body = RefundResponse)),
+    responses(
+        (status = 200, description = "The refund was applied.", body = RefundResponse),
+        (status = 404, description = "The window has expired, or neither the customer directory nor the store knows the customer."),
+    ),
 )]
 pub(crate) async fn refund<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
@@ -246,8 +250,8 @@ pub(crate) async fn refund<L: RateLimiter>(
         let message = "is not supported in a refund: reserve and settle instead";
         return Err(HttpProblem::field("costs", message));
     }
-    let row = api.customers.find(&pairs);
     let mut attributes = borrowed(&pairs);
+    let row = api.customer_of_usage(&attributes)?;
     row.add_to(&mut attributes);
     let refund = RefundRequest::new(&attributes, cost, window_id)
         .anonymous(actor.is_anonymous())
@@ -255,6 +259,9 @@ pub(crate) async fn refund<L: RateLimiter>(
         .idempotency_key(key.as_deref());
     let RefundOutcome { charged, degraded } =
         traced(trace, SPAN, api.refund(&actor, refund)).await?;
+    if charged == cost && !degraded {
+        api.require_known_customer(&row, &attributes, &limits, window_id).await?;
+    }
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged, degraded }))
 }
 

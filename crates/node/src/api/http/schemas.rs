@@ -169,6 +169,7 @@ pub(super) enum Reason {
     MaxReserve,
     TooManyReservations,
     Blocked,
+    UnknownKey,
     Banned,
     StoreUnavailable,
     Overload,

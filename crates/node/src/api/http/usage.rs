@@ -1,6 +1,6 @@
 //! `/v1/usage`: how much a caller has used, without charging anything.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, ptr, sync::Arc};
 
 use axum::{
     extract::{Request, State},
@@ -9,11 +9,11 @@ use axum::{
 };
 use serde::Serialize;
 use tidegate_core::{
-    check::{Decision, LimitVerdict, RegionalUsage},
-    policy::{Attributes, Policy, RequestLimit},
+    check::{Decision, LimitVerdict, Reason, RegionalUsage},
+    policy::{API_KEY, Attributes, Policy, RequestLimit},
     time::Micros,
 };
-use tidegate_limiter::RateLimiter;
+use tidegate_limiter::{RateLimiter, UsageError};
 use tidegate_listener::{
     body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
@@ -21,6 +21,7 @@ use tidegate_listener::{
 };
 use utoipa::ToSchema;
 
+use crate::api::credential::counted_key;
 use super::{
     Api,
     attributes::borrowed,
@@ -37,9 +38,12 @@ pub(in crate::api) struct Usage<'a> {
     /// The region of the responding node.
     pub(in crate::api) region: &'a str,
     pub(in crate::api) policies: Vec<PolicyUsage<'a>>,
-    /// The attributes and quotas that the customer directory added. Present only if the key has a row.
+    /// The attributes and quotas that the customer directory added. Present only if it knows the key or the customer.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<BTreeMap<String, String>>,
+    /// `unknown_key` if a check would be denied for that reason. Absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
 }
 
 impl<'a> Usage<'a> {
@@ -51,10 +55,10 @@ impl<'a> Usage<'a> {
     ) -> Self {
         let policies = decision
             .limits
-            .chunk_by(|one, next| Arc::ptr_eq(policy_of(one), policy_of(next)))
+            .chunk_by(|one, next| ptr::eq(one.policy.underlying(), next.policy.underlying()))
             .map(|limits| policy_usage(decision, limits, attributes))
             .collect();
-        Self { region, policies, directory: None }
+        Self { region, policies, directory: None, reason: None }
     }
 }
 
@@ -192,11 +196,24 @@ async fn respond<L: RateLimiter>(
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
-    let row = api.customers.find(attributes);
-    let attributes = row.added_to(attributes);
-    let decision = api.limiter.usage(&attributes, limits).await.map_err(to_problem)?;
-    let usage =
-        Usage { directory: row.shown(), ..Usage::new(api.region.as_str(), &decision, &attributes) };
+    let counted = match api.customers.by() {
+        None if api.gateway.reads_authorization() => counted_key(&*api.limiter, attributes).await,
+        _ => None,
+    };
+    let mut attributes = attributes.to_vec();
+    for (_, value) in attributes.iter_mut().filter(|(name, _)| *name == API_KEY) {
+        *value = counted.as_deref().unwrap_or(value);
+    }
+    let row = api.customers.find(&attributes);
+    row.add_to(&mut attributes);
+
+    let reason = api.limiter.policies().denies_unknown_key(&attributes).then_some(Reason::UnknownKey.as_str());
+    let decision = match api.limiter.usage(&attributes, limits).await {
+        // A billed policy has no caller for such a key.
+        Err(UsageError::Plan(_)) if reason.is_some() => Decision::unlimited(),
+        result => result.map_err(to_problem)?,
+    };
+    let usage = Usage { directory: row.shown(), reason, ..Usage::new(api.region.as_str(), &decision, &attributes) };
     Ok(response::json(StatusCode::OK, &usage))
 }
 
@@ -207,11 +224,7 @@ fn policy_usage<'a>(
     attributes: &Attributes<'a>,
 ) -> PolicyUsage<'a> {
     let with_bans = limits.iter().map(|verdict| (verdict, decision.ban_of(verdict)));
-    PolicyUsage::new(policy_of(&limits[0]), with_bans, attributes)
-}
-
-fn policy_of(verdict: &LimitVerdict) -> &Arc<Policy> {
-    verdict.policy.without_credit(verdict.index).0
+    PolicyUsage::new(limits[0].policy.underlying(), with_bans, attributes)
 }
 
 fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
 use serde_json::json;
 use tidegate_limiter::fleet::{CallerQuota, ImportRow};
-use tidegate_text::{CsvReader, CsvRow};
+use tidegate_text::{CsvReader, CsvRow, cell};
 
 use super::{
     header::{Column, Header},
@@ -30,6 +30,7 @@ pub(super) struct ImportFile {
     pub(super) missing_regions: BTreeSet<String>,
     /// Whether a CSV is missing its final newline, the only sign that its last value may be truncated.
     pub(super) is_unterminated: bool,
+    pub(super) has_export_header: bool,
 }
 
 /// The fields of a JSON line that describe the export as a whole.
@@ -99,9 +100,12 @@ impl ImportFile {
             Err(error) => return self.push(number, Err(error)),
         };
 
-        while let Some(CsvRow { line, fields }) = csv.next_row()? {
+        self.has_export_header = header.is_export;
+        // Where the comma is the decimal mark, spreadsheets separate cells with semicolons.
+        let commas_group = csv.delimiter() == b',';
+        while let Some(CsvRow { line, fields, .. }) = csv.next_row()? {
             number = line;
-            let row = self.csv_row(&header, &fields);
+            let row = self.csv_row(&header, &fields, commas_group);
             self.push(number, row)?;
         }
         self.is_unterminated = !csv.is_terminated();
@@ -114,24 +118,30 @@ impl ImportFile {
         Ok(())
     }
 
-    fn csv_row(&mut self, header: &Header, record: &[&str]) -> anyhow::Result<ImportRow> {
+    fn csv_row(&mut self, header: &Header, record: &[&str], commas_group: bool) -> anyhow::Result<ImportRow> {
         if record.len() != header.columns.len() {
             bail!("expected {} fields, found {}", header.columns.len(), record.len());
         }
 
+        let plain_number = |value: &str| cell::whole_number(cell::value(value), commas_group).map(|units| units.to_string());
         let mut row = ImportRow::default();
         let mut attributes = BTreeMap::new();
         for (column, &value) in header.columns.iter().zip(record) {
             match column {
-                Column::Used => row.used = parse_units("used", value)?,
-                // Even a file that is no export may have been cut from one.
-                Column::Attribute(name) if !header.is_export || !value.is_empty() => {
+                Column::Used => row.used = parse_units("used", &plain_number(value).unwrap_or_default())?,
+                Column::Attribute(name) if !header.is_export => {
+                    let quota = plain_number(value).filter(|_| name.to_ascii_lowercase().starts_with("quota"));
+                    // Even a file that is no export may have been cut from one.
+                    attributes.insert(name.clone(), quota.unwrap_or_else(|| unescape(cell::value(value))));
+                }
+                // An export has each label exactly as its caller sent it.
+                Column::Attribute(name) if !value.is_empty() => {
                     attributes.insert(name.clone(), unescape(value));
                 }
                 Column::Attribute(_) => {}
-                _ if value.is_empty() => {}
+                _ if cell::value(value).is_empty() => {}
                 Column::Region(region) => {
-                    let used = parse_units(&format!("used_{region}"), value)?;
+                    let used = parse_units(&format!("used_{region}"), &plain_number(value).unwrap_or_default())?;
                     row.regions.extend((used > 0).then(|| (region.clone(), used)));
                 }
                 Column::Export(name) => self.set_field(&mut row, name, value)?,
@@ -177,7 +187,7 @@ fn parse_pairs(column: &str, value: &str) -> anyhow::Result<BTreeMap<String, u64
 }
 
 fn parse_units(column: &str, value: &str) -> anyhow::Result<u64> {
-    value.trim().parse().map_err(|_| anyhow!("`{column}` must be a whole number, 0 or more"))
+    cell::whole_number(value.trim(), false).with_context(|| format!("`{column}` must be a whole number, 0 or more"))
 }
 
 #[cfg(test)]

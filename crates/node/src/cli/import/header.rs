@@ -54,7 +54,7 @@ impl Header {
                 (None, true) => Column::Region(name["used_".len()..].into()),
                 (None, false) => Column::Attribute(name.clone()),
             };
-            if columns.contains(&column) {
+            if columns.contains(&column) && !name.is_empty() {
                 bail!("column `{name}` appears twice");
             }
             columns.push(column);

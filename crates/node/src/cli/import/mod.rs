@@ -39,12 +39,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
     let file = tidegate_text::open(&args.file, MAX_FILE_BYTES).and_then(ImportFile::parse);
     let mut file = file.map_err(|error| connect::unreadable(&args.file, &error))?;
+    // A failed script leaves an empty file, and only a CSV export's header shows that there was no usage.
+    if file.lines.len == 0 && file.errors.is_empty() && !file.has_export_header {
+        return Err(CliError::usage(format_args!("{} has no rows, so nothing was imported", args.file.display())));
+    }
     let (policy, limit) = file.origin.unzip();
     let importer = Importer {
         node: NodeListener::admin(&args.node.url, &args.node.access),
         policy: args.policy.clone().or(policy),
         limit: args.limit.clone().or(limit),
         skips_unknown: args.skip_unknown,
+        is_forced: args.force,
         has_retried: Cell::new(false),
         failing_since: Cell::new(None),
         turn: Mutex::new(()),
@@ -91,6 +96,7 @@ struct Importer<'a> {
     policy: Option<String>,
     limit: Option<String>,
     skips_unknown: bool,
+    is_forced: bool,
     /// A failed request may have written usage that is not counted in the summary.
     has_retried: Cell<bool>,
     /// The first failure since the last request that succeeded.
@@ -263,7 +269,7 @@ impl Importer<'_> {
         let rows: Vec<Value> =
             batch.iter().map(|line| line.json.parse().expect("rows are stored as JSON")).collect();
         let body =
-            json!({ "policy": self.policy, "limit": self.limit, "dry_run": dry_run, "rows": rows });
+            json!({ "policy": self.policy, "limit": self.limit, "dry_run": dry_run, "force": self.is_forced, "rows": rows });
         let (status, response) = self.node.reply(Method::POST, PATH, Some(body)).await?;
 
         if !status.is_success() {

@@ -21,6 +21,10 @@ pub(super) fn read_customers(
         Some(text) => resolver.word("customers.hash", text, &[("sha256", true)]),
         None => Some(false),
     };
+    let allows_unknown_keys = match &table.unknown_keys {
+        Some(text) => resolver.word("customers.unknown_keys", text, &[("deny", false), ("allow", true)]),
+        None => Some(false),
+    };
     let source = match table.source.get_ref().split_once(':') {
         Some(("file", path)) if !path.is_empty() => read_file(resolver, table, path),
         #[cfg(feature = "postgres")]
@@ -35,7 +39,7 @@ pub(super) fn read_customers(
             "must be \"file:customers.csv\" or \"postgres://user@host/database\"",
         ),
     };
-    Some(CustomersConfig { source: source?, by: by?, is_hashed: is_hashed? })
+    Some(CustomersConfig { source: source?, by: by?, is_hashed: is_hashed?, allows_unknown_keys: allows_unknown_keys? })
 }
 
 fn read_file(
@@ -43,9 +47,9 @@ fn read_file(
     table: &CustomersTable,
     path: &str,
 ) -> Option<CustomerSource> {
-    let CustomersTable { query, changes, ca, cert, key, .. } = table;
+    let CustomersTable { query, changes, ca, cert, key, tls_name, password_file, .. } = table;
     let of_database =
-        [("query", query), ("changes", changes), ("ca", ca), ("cert", cert), ("key", key)];
+        [("query", query), ("changes", changes), ("ca", ca), ("cert", cert), ("key", key), ("tls_name", tls_name), ("password_file", password_file)];
     if let Some((name, text)) =
         of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?)))
     {
@@ -65,19 +69,13 @@ fn read_database(resolver: &mut Resolver<'_>, table: &CustomersTable) -> Option<
     let names = ["customers.ca", "customers.cert", "customers.key"];
     let tls =
         super::policies::read_source_tls(resolver, names, [&table.ca, &table.cert, &table.key])?;
-    let server = match PostgresServer::parse(table.source.get_ref(), tls) {
+    let options = super::policies::read_postgres_options(resolver, "customers", tls, table.tls_name.as_ref(), table.password_file.as_ref())?;
+    let server = match PostgresServer::parse(table.source.get_ref(), options) {
         Err(SourceUrlError::Malformed) => {
             resolver.reject(SOURCE, &table.source, "must name a host")
         }
         parsed => resolver.taken(SOURCE, &table.source, parsed),
     }?;
-    if !server.has_tls() && (table.ca.is_some() || table.cert.is_some()) {
-        return resolver.reject(
-            SOURCE,
-            &table.source,
-            "has no TLS, but there are certificates: add sslmode=require",
-        );
-    }
 
     let Some(all) = &table.query else {
         return resolver.missing(

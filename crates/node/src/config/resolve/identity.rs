@@ -1,11 +1,12 @@
 //! `[identity]`: attribute extraction from forwarded requests.
 
 use axum::http::{HeaderName, StatusCode};
-use tidegate_core::policy::{MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES};
+use tidegate_core::policy::{API_KEY, MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES};
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
+use toml::Spanned;
 
 use super::listen::read_proxy_network;
-use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::IdentityTable};
+use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::{HeaderNames, IdentityTable}};
 
 /// How many attributes may come from headers and claims: every request also has a route, a method and an address.
 const MAX_HEADERS: usize = MAX_ATTRIBUTES - 3;
@@ -36,6 +37,7 @@ pub(super) fn read_identity(
     let comes_from_token =
         |attribute: &str| claims.iter().flatten().any(|claim| claim.attribute == attribute);
 
+    let written_headers = read_header_lists(resolver, raw);
     let mut headers = default.headers;
     headers.retain(|AttributeHeader { attribute, .. }| {
         !raw.headers.contains_key(attribute) && !comes_from_token(attribute)
@@ -55,7 +57,7 @@ pub(super) fn read_identity(
     let method_header = raw.method_header.as_ref().and_then(|written| {
         read_header(resolver, "identity.method_header", written, "the method", &mut in_use)
     });
-    let ip_header = raw.headers.get("ip").and_then(|written| {
+    let ip_header = written_headers.iter().find(|(name, _)| *name == "ip").and_then(|(_, written)| {
         read_header(
             resolver,
             "identity.headers.ip",
@@ -64,7 +66,7 @@ pub(super) fn read_identity(
             &mut in_use,
         )
     });
-    for (attribute, written) in raw.headers.iter().filter(|(name, _)| name.as_str() != "ip") {
+    for (attribute, written) in written_headers.iter().filter(|(name, _)| *name != "ip") {
         if comes_from_token(attribute) {
             let message = "comes from the client's token, so no header may supply it: remove it here, or write \
                            `identity.jwt.claims` without it";
@@ -75,7 +77,7 @@ pub(super) fn read_identity(
     }
     let count = headers.len() + claims.iter().flatten().count();
     let written_claims = raw.jwt.iter().flat_map(|jwt| jwt.get_ref().claims.values());
-    let last = raw.headers.values().chain(written_claims).last();
+    let last = written_headers.iter().map(|(_, written)| written).chain(written_claims).last();
     if let (true, Some(written)) = (count > MAX_HEADERS, last) {
         let message = format_args!(
             "{count} attributes come from headers and claims, but at most {MAX_HEADERS} are allowed"
@@ -96,8 +98,26 @@ pub(super) fn read_identity(
         decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
         deny_status: StatusCode::from_u16(deny_status?).ok()?,
         headers,
+        trusted_attributes: raw.trusted_attributes.clone(),
         jwt: jwt?,
     })
+}
+
+/// Lists each header with its attribute.
+fn read_header_lists<'a>(resolver: &mut Resolver<'_>, raw: &'a IdentityTable) -> Vec<(&'a str, SpannedText)> {
+    let mut headers = Vec::new();
+    for (attribute, written) in &raw.headers {
+        let names = match written.get_ref() {
+            HeaderNames::One(name) => std::slice::from_ref(name),
+            HeaderNames::Several(names) if attribute == API_KEY && !names.is_empty() => names,
+            HeaderNames::Several(_) => {
+                let message = "must name a header. Only `api_key` may have a list, which must not be empty";
+                resolver.reject(&format!("identity.headers.{attribute}"), written, message).unwrap_or_default()
+            }
+        };
+        headers.extend(names.iter().map(|name| (&**attribute, Spanned::new(written.span(), name.clone()))));
+    }
+    headers
 }
 
 fn read_trusted_proxies(

@@ -77,7 +77,8 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("postgres" | "postgresql", _)) => {
             let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
             let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
-            let address = crate::config::PostgresAddress::parse(url, base, tls);
+            let options = read_postgres_options(resolver, "policies", tls, table.tls_name.as_ref(), table.password_file.as_ref())?;
+            let address = crate::config::PostgresAddress::parse(url, base, options);
             address.map(|address| SourceAddress::Postgres(address.into()))
         }
         #[cfg(not(feature = "postgres"))]
@@ -85,14 +86,15 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         _ => Err(SourceUrlError::Malformed),
     };
     let source = resolver.taken("policies.source", &table.source, source)?;
-    let (has_tls, has_base) = match &source {
-        SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
+    let has_tls = match &source {
+        SourceAddress::Etcd(etcd) => etcd.tls.is_some(),
         #[cfg(feature = "postgres")]
-        SourceAddress::Postgres(postgres) => (postgres.server.has_tls(), true),
-        _ => (false, false),
+        SourceAddress::Postgres(_) => return Some(source),
+        _ => false,
     };
-    if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
-        return resolver.reject("policies.base", base, "applies only to PostgreSQL: remove it");
+    let of_database = [("base", &table.base), ("tls_name", &table.tls_name), ("password_file", &table.password_file)];
+    if let Some((name, text)) = of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?))) {
+        return resolver.reject(&format!("policies.{name}"), text, "applies only to PostgreSQL: remove it");
     }
     if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
         let message = "has no TLS, but there are certificates: write etcds://, or sslmode=require";
@@ -107,6 +109,23 @@ fn read_optional_path(
     text: Option<&SpannedText>,
 ) -> Option<Option<PathBuf>> {
     text.map_or(Some(None), |text| resolver.path(field, text).map(Some))
+}
+
+/// Reads the settings beside the URL of a database in `table`.
+#[cfg(feature = "postgres")]
+pub(super) fn read_postgres_options<'a>(
+    resolver: &mut Resolver<'a>,
+    table: &str,
+    tls: ClientTls,
+    tls_name: Option<&SpannedText>,
+    password_file: Option<&SpannedText>,
+) -> Option<crate::config::postgres::PostgresOptions<'a>> {
+    Some(crate::config::postgres::PostgresOptions {
+        tls,
+        tls_name: tls_name.map(|text| text.get_ref().clone()),
+        password_file: read_optional_path(resolver, &format!("{table}.password_file"), password_file)?,
+        directory: resolver.directory,
+    })
 }
 
 /// Reads a source's CA, certificate and key, whose settings have these names.

@@ -2,17 +2,20 @@
 //!
 //! It uses only simple queries, each with its own settings, so that it works through a transaction pooler.
 
-use std::error::Error as _;
+use std::error::Error;
 
 use futures_util::{Stream, TryStreamExt as _};
-use tidegate_system::{client_tls::tls_config, sanitize::sanitize};
+use tidegate_system::{client_tls::{ServerVerifier, tls_config_with}, sanitize::sanitize};
 use tokio::task;
-use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{READ_TIMEOUT, SourceError, within};
 use crate::config::PostgresServer;
+
+/// Leaves room for the tokens that clouds use as passwords.
+const MAX_PASSWORD_BYTES: u64 = 64 << 10;
 
 /// Closes when it is dropped.
 pub(crate) struct PostgresConnection {
@@ -22,15 +25,11 @@ pub(crate) struct PostgresConnection {
 
 impl PostgresConnection {
     pub(crate) async fn open(server: &PostgresServer) -> Result<Self, SourceError> {
-        // The TLS configuration is used only with `sslmode=require`.
-        let files = server.tls.clone();
-        let tls = task::spawn_blocking(move || tls_config(&files)).await;
-        let tls = tls.map_err(|panic| SourceError::Unreachable(panic.to_string()))?;
-        let tls = MakeRustlsConnect::new(
-            tls.map_err(|error| SourceError::Unreachable(error.to_string()))?,
-        );
+        let server = server.clone();
+        let files = task::spawn_blocking(move || read_files(server)).await.unwrap_or_else(|panic| Err(panic.into()));
+        let (settings, tls) = files.map_err(|error| SourceError::Unreachable(error.to_string()))?;
 
-        let connect = async { server.settings.connect(tls).await.map_err(unreachable) };
+        let connect = async { settings.connect(tls).await.map_err(unreachable) };
         let (client, connection) = within(READ_TIMEOUT, connect).await?;
         let driver = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
         Ok(Self { client, _driver: driver })
@@ -59,6 +58,20 @@ impl PostgresConnection {
         let messages = self.client.simple_query_raw(statements).await.map_err(unreachable)?;
         Ok(messages.map_err(unreachable))
     }
+}
+
+/// Reads the password and the certificates, which may have been replaced since the last connection. Blocks.
+fn read_files(server: PostgresServer) -> Result<(Config, MakeRustlsConnect), Box<dyn Error + Send + Sync>> {
+    let PostgresServer { mut settings, tls, expected_name, password_file } = server;
+    if let Some(path) = password_file {
+        let text = tidegate_text::read(&path, MAX_PASSWORD_BYTES);
+        let text = text.map_err(|error| format!("cannot read {} (`password_file`): {error}", path.display()))?;
+        settings.password(text.trim_end_matches(['\r', '\n']));
+    }
+
+    // This is used only if the URL asks for TLS.
+    let verifier = ServerVerifier::read(&tls)?.expecting(expected_name);
+    Ok((settings, MakeRustlsConnect::new(tls_config_with(&tls, verifier.into())?)))
 }
 
 /// An error with its cause, which has the server's message.

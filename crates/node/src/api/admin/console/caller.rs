@@ -128,7 +128,7 @@ fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
 fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
     LimitSource {
         name: &explained.limit.name,
-        capacity: explained.applied.map(Limit::capacity),
+        capacity: explained.applied.as_deref().map(Limit::capacity),
         calendar: explained.limit.window.unit().map(|(unit, _)| unit.as_str()),
     }
 }

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::{extract::State, http::StatusCode, response::Response};
+use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_limiter::fleet::{Fleet, ListedOverride, OverrideEffect};
 use tidegate_listener::response;
 
-use crate::api::admin::json_body::JsonBody;
+use crate::{api::admin::{json_body::JsonBody, selector::as_attributes}, customers::Customers};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,8 +29,10 @@ struct FoundOverrides {
 
 pub(in crate::api::admin) async fn search(
     State(fleet): State<Fleet>,
-    JsonBody(OverrideQuery { attributes, value }): JsonBody<OverrideQuery>,
+    Extension(customers): Extension<Customers>,
+    JsonBody(OverrideQuery { mut attributes, value }): JsonBody<OverrideQuery>,
 ) -> Response {
+    attributes.extend(customers.find(&as_attributes(&attributes)).shown().unwrap_or_default());
     let overrides =
         fleet.find_overrides(|name| attributes.get(name).or(value.as_ref()).map(String::as_str));
     let blocks = fleet.select_overrides(|entry| {

@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, mem, net::IpAddr, sync::Arc};
 
+use axum::http::header::AUTHORIZATION;
 use tidegate_client::internal::{FORWARDED, FORWARDED_FOR, address_in_header};
 use tidegate_core::{
     check::Decision,
@@ -25,7 +26,7 @@ use crate::{
 /// Gateways discard the response to a malformed request, so the reason has to be logged. Clients can trigger these
 /// messages at will, so each kind is throttled.
 pub struct Gateway {
-    pub(super) settings: IdentityConfig,
+    pub(crate) settings: IdentityConfig,
     tokens: Option<Arc<TokenVerifier>>,
     pub(crate) metrics: Arc<Metrics>,
     clock: SystemClock,
@@ -55,6 +56,11 @@ impl Gateway {
             unsupported: LogThrottle::default(),
             invalid_token: LogThrottle::default(),
         }
+    }
+
+    /// Whether keys may arrive with a scheme.
+    pub(crate) fn reads_authorization(&self) -> bool {
+        self.settings.key_headers().any(|header| AUTHORIZATION == header)
     }
 
     /// Returns the route for a path or full URL.

@@ -19,6 +19,7 @@ pub(super) fn add_status(headers: &mut HeaderLines, decision: &Decision) {
         Some(Reason::StoreUnavailable | Reason::StoreRecovering | Reason::Overload) => {
             (14, "The rate limiter failed")
         }
+        Some(Reason::UnknownKey) => (16, "Unknown API key"),
         _ => (8, "Too Many Requests"),
     };
     headers.field("content-type").raw("application/grpc");
@@ -29,7 +30,7 @@ pub(super) fn add_status(headers: &mut HeaderLines, decision: &Decision) {
     let pushback = headers.field("grpc-retry-pushback-ms");
     match decision.retry_after() {
         Some(delay) => pushback.number(delay.as_millis_ceil().min(MAX_PUSHBACK_MS)),
-        None if code == 8 => pushback.raw("-1"),
+        None if code != 14 => pushback.raw("-1"),
         None => pushback.number(1_000),
     };
 }

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
+use axum::http::header::AUTHORIZATION;
 use percent_encoding::percent_encode_byte;
-use tidegate_core::policy::normal_host;
+use tidegate_core::policy::{BEARER, normal_host, split_credential};
 use tidegate_limiter::telemetry::HeaderMeaning;
 use tidegate_listener::{problem::FieldErrors, request::HeaderList};
 
@@ -89,12 +90,42 @@ impl<'a> HeaderReader<'a> {
         if attribute == "host" {
             return self.host(header, value);
         }
+        Some(value.into())
+    }
+
+    /// The key that the present headers among `names` agree on. The service may read any of them, so if they differ, a
+    /// client could be served under one key and counted under another.
+    pub(super) fn key<'n>(&mut self, mut names: impl Iterator<Item = &'n str>) -> Option<Cow<'a, str>> {
+        let first = names.next()?;
+        let mut credential = self.credential(first);
+        let mut has_several = false;
+        for name in names {
+            has_several = true;
+            match (credential, self.credential(name)) {
+                (Some(one), Some(other)) if split_credential(one).1 != split_credential(other).1 => {
+                    self.add_ambiguous(name, HeaderMeaning::Identity, "has another key than an earlier header: send only one");
+                }
+                (known, other) => credential = known.or(other),
+            }
+        }
+
+        // A key has one count, whichever header it comes in: the one that it had when only the first was read.
+        let credential = credential?;
+        Some(match split_credential(credential).1 {
+            _ if !has_several => credential.into(),
+            key if AUTHORIZATION == first => format!("{BEARER} {key}").into(),
+            key => key.into(),
+        })
+    }
+
+    fn credential(&mut self, header: &str) -> Option<&'a str> {
+        let value = self.value(header, HeaderMeaning::Identity)?;
         // API keys are client-controlled, and Envoy and nginx join repeated headers with a comma.
-        if attribute == "api_key" && value.contains(',') {
+        if value.contains(',') {
             self.add_ambiguous(header, HeaderMeaning::Identity, JOINED);
             return None;
         }
-        Some(value.into())
+        Some(value)
     }
 
     /// The normal form of a host. Each proxy may append the one that it received, so a list must name only one.

@@ -8,10 +8,10 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use axum::extract::{Request, State};
+use axum::{extract::{Request, State}, http::StatusCode};
 use tidegate_core::{
-    check::Decision,
-    policy::{MatchBudget, PolicySet},
+    check::{Decision, Reason},
+    policy::{API_KEY, CUSTOMER, MatchBudget, PolicySet},
 };
 use tidegate_limiter::{
     Attempt, CheckRequest, RateLimiter,
@@ -68,6 +68,8 @@ const PREFIX: &str = "/v1/authorize";
     ),
     responses(
         (status = 200, description = "The request is allowed. There is no body."),
+        (status = 401, description = "The request's key is not in the customer directory.",
+            body = Object, content_type = "application/problem+json"),
         (status = 429, description = "The request is denied. The body is a problem for the visitor.",
             body = Object, content_type = "application/problem+json"),
     ),
@@ -89,6 +91,8 @@ pub(crate) async fn any<L: RateLimiter>(
     params(("Tidegate-Check-Id" = String, Header, description = "The random hex digits of the first attempt.")),
     responses(
         (status = 200, description = "The request is allowed. There is no body."),
+        (status = 401, description = "The request's key is not in the customer directory.",
+            body = Object, content_type = "application/problem+json"),
         (status = 429, description = "The request is denied. The body is a problem for the visitor.",
             body = Object, content_type = "application/problem+json"),
     ),
@@ -200,7 +204,14 @@ fn respond<L: RateLimiter>(
     is_grpc: bool,
 ) -> RawResponse {
     api.gateway.report_unsupported(decision);
-    let mut response = api.respond(decision, api.gateway.settings.deny_status, Vec::new());
+    let is_unknown = decision.reason == Some(Reason::UnknownKey);
+    let denied = if is_unknown { StatusCode::UNAUTHORIZED } else { api.gateway.settings.deny_status };
+    let mut response = api.respond(decision, denied, Vec::new());
+    if is_unknown {
+        // RFC 9110 requires a challenge with a 401.
+        let scheme = if api.gateway.reads_authorization() { "Bearer" } else { "ApiKey" };
+        response.headers.field("www-authenticate").raw(scheme);
+    }
     match (decision.allowed, is_grpc) {
         // Gateways would discard a body.
         (true, _) => {}
@@ -228,12 +239,15 @@ impl<'a, F: FnOnce() -> Arc<PolicySet>> RequestReader<'a, F> {
         row: &'a mut CustomerRow,
     ) -> Result<AttributePairs<'a>, HttpProblem> {
         let other_routes = mem::take(&mut original.other_routes);
-        let mut pairs = read_attributes(self.gateway, self.customers, &mut headers, original)?;
+        let (mut pairs, has_claim) = read_attributes(self.gateway, self.customers, &mut headers, original)?;
         for pair in given {
             pairs.retain(|(name, _)| *name != pair.0);
             pairs.push(pair);
         }
         *row = self.customers.find(&pairs);
+        if has_claim && pairs.iter().all(|(name, _)| name != CUSTOMER) {
+            row.reject_claim();
+        }
         row.add_to(&mut pairs);
 
         // The customer's policies count too when a path can be read in several ways.
@@ -249,20 +263,22 @@ impl<'a, F: FnOnce() -> Arc<PolicySet>> RequestReader<'a, F> {
     }
 }
 
-/// Extracts the original request's attributes, failing if they are invalid or ambiguous.
+/// Extracts the original request's attributes, failing if they are invalid or ambiguous. Also returns whether
+/// an untrusted header has named a customer.
 fn read_attributes<'a>(
     gateway: &'a Gateway,
     customers: &Customers,
     headers: &mut HeaderReader<'a>,
     original: OriginalRequest<'a>,
-) -> Result<AttributePairs<'a>, HttpProblem> {
+) -> Result<(AttributePairs<'a>, bool), HttpProblem> {
     let settings = &gateway.settings;
     let mut pairs = AttributePairs::with_capacity(settings.headers.len() + 3);
-    for AttributeHeader { attribute, header } in &settings.headers {
+    pairs.extend(headers.key(settings.key_headers()).map(|key| (API_KEY.into(), key)));
+    for AttributeHeader { attribute, header } in settings.headers.iter().filter(|it| it.attribute != API_KEY) {
         let value = headers.identity(attribute, header);
         pairs.extend(value.map(|value| (attribute.into(), value)));
     }
-    customers.remove_claims(&mut pairs);
+    let has_claim = customers.remove_claims(&mut pairs, &settings.trusted_attributes);
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
     pairs.extend(original.route.map(|route| ("route".into(), route)));
     let mut method = original.method;
@@ -287,5 +303,5 @@ fn read_attributes<'a>(
         gateway.check_headers(headers)?;
     }
     pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
-    Ok(pairs)
+    Ok((pairs, has_claim))
 }
