@@ -12,6 +12,7 @@ import (
 // grpcCodes maps the status of a problem to a gRPC status code.
 var grpcCodes = map[int]string{
 	http.StatusBadRequest:          "3",  // INVALID_ARGUMENT
+	http.StatusUnauthorized:        "16", // UNAUTHENTICATED
 	http.StatusTooManyRequests:     "8",  // RESOURCE_EXHAUSTED
 	http.StatusInternalServerError: "13", // INTERNAL
 	http.StatusServiceUnavailable:  "14", // UNAVAILABLE

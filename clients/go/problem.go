@@ -35,6 +35,8 @@ func (r Result) Problem() *Problem {
 		return newProblem(http.StatusInternalServerError, "")
 	case r.Outcome != Denied || r.Decision == nil:
 		return newProblem(http.StatusServiceUnavailable, "The rate limiter failed, please try again later.")
+	case r.Decision.Reason == "unknown_key":
+		return newProblem(http.StatusUnauthorized, "The API key is unknown, or has been revoked.")
 	}
 	sentence := `The limit "%s" is used up.`
 	if r.Decision.Remaining > 0 {

@@ -31,7 +31,7 @@ static_resources:
                     local headers = response:headers()
                     local reason = headers:get("tidegate-reason")
                     if reason and headers:get("grpc-status") then
-                      headers:replace("grpc-status", store_failed[reason] and 14 or 8)
+                      headers:replace("grpc-status", store_failed[reason] and 14 or reason == "unknown_key" and 16 or 8)
                     end
                     if headers:get(":status") ~= "429" or not store_failed[reason] then return end
                     for _, name in ipairs({ "", "-policy", "-limit", "-remaining", "-reset" }) do

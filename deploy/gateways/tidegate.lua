@@ -10,6 +10,7 @@ local response_headers = {
     ["x-ratelimit-limit"] = "txn.tidegate_x_limit",
     ["x-ratelimit-remaining"] = "txn.tidegate_x_remaining",
     ["x-ratelimit-reset"] = "txn.tidegate_x_reset",
+    ["www-authenticate"] = "txn.tidegate_challenge",
     ["x-request-id"] = "txn.tidegate_request_id",
     ["tidegate-policy"] = "txn.tidegate_policy",
     ["tidegate-limit"] = "txn.tidegate_limit",

@@ -25,6 +25,7 @@ mod deadlines;
 mod deliveries;
 mod dev;
 mod directory;
+mod directory_model;
 mod discard;
 mod drain;
 mod embedded;

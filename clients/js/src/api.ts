@@ -62,7 +62,8 @@ export interface Decision {
   allowed: boolean;
   /**
    * Why the request was denied, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
-   * `max_reserve`, `too_many_reservations`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
+   * `max_reserve`, `too_many_reservations`, `blocked`, `unknown_key`, `banned`, `store_unavailable`,
+   * `store_recovering` or `overload`.
    */
   reason: string | null;
   policy: string | null;

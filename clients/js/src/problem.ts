@@ -5,6 +5,7 @@ import type { Decision } from "./api.js";
 const MAX_OUTAGE_RETRY_AFTER_MS = 5000;
 const TITLES: Record<number, string> = {
   400: "Bad Request",
+  401: "Unauthorized",
   429: "Too Many Requests",
   500: "Internal Server Error",
   503: "Service Unavailable",
@@ -32,6 +33,8 @@ export function failureProblem(status: number): Problem {
 }
 
 export function denialProblem(decision: Decision, retryAfter?: string): Problem {
+  if (decision.reason === "unknown_key") return problemOf(401, "The API key is unknown, or has been revoked.");
+
   const { limit } = decision;
   const seconds = Number(retryAfter);
   const advice = seconds ? adviceOf(decision, seconds) : "";

@@ -106,12 +106,17 @@ impl Admission {
         }
     }
 
-    /// Returns the HTTP status to respond with: 200, 429, or 503 if the node's store is failing or the client fails
-    /// closed. An invalid check yields 400 if it is too long and 500 otherwise.
+    /// Returns the HTTP status to respond with: 200, 429, 401 for an unknown key, or 503 if the node's store is failing
+    /// or the client fails closed. An invalid check yields 400 if it is too long and 500 otherwise.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
             DecisionSource::Node(response, _) if response.is_store_failure() => {
                 StatusCode::SERVICE_UNAVAILABLE
+            }
+            DecisionSource::Node(response, _)
+                if response.decision.reason.as_deref() == Some("unknown_key") =>
+            {
+                StatusCode::UNAUTHORIZED
             }
             DecisionSource::Node(response, _) if !response.allowed => StatusCode::TOO_MANY_REQUESTS,
             DecisionSource::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {

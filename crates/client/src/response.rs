@@ -78,7 +78,7 @@ pub struct Decision {
     /// Why the request was denied, or decided without the store. Otherwise `None`.
     ///
     /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `max_reserve`, `too_many_reservations`, `blocked`,
-    /// `banned`, `store_recovering`, `store_unavailable` and `overload`.
+    /// `unknown_key`, `banned`, `store_recovering`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request was allowed only because the exceeded limit is in shadow mode.
     pub shadow: bool,

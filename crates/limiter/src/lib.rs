@@ -71,7 +71,10 @@ pub mod internal {
             round_trip::{MAX_CALL, connect_and_measure},
         },
         builder::PreparedLimiter,
-        callers::{CallerId, CustomerDirectory, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
+        callers::{
+            CallerId, CustomerDirectory, EventData, ParseCallerIdError, RankBy, ThresholdEvent,
+            UtcTime,
+        },
         durability::{refuses_billed_limits, store_warnings},
         network::ClusterNetwork,
         resume::check_state_directory,

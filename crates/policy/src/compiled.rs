@@ -4,8 +4,8 @@ use alloc::{borrow::Cow, boxed::Box, sync::Arc, vec::Vec};
 use core::ops::Deref;
 
 use super::{
-    AdjustedLimit, AppliedLimit, Attributes, FoldedRoute, Limit, MatchBudget, PolicyDefinition, RequestLimit,
-    Tier, attribute, canary::Cohort, credit::CreditedLimit, directory::DirectoryLink,
+    AdjustedLimit, AppliedLimit, Attributes, FoldedRoute, Limit, MatchBudget, PolicyDefinition,
+    RequestLimit, Tier, attribute, canary::Cohort, credit::CreditedLimit, directory::DirectoryLink,
     enforcement::Variant, fingerprint::CommonStarts, routes::PathParameter, rows::PolicyRows,
     runtime::RuntimeOverrides,
 };

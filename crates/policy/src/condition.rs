@@ -2,7 +2,9 @@
 
 use alloc::boxed::Box;
 
-use super::{Attributes, FoldedRoute, MatchBudget, Patterns, attribute, folding::Reading, matched_value};
+use super::{
+    Attributes, FoldedRoute, MatchBudget, Patterns, attribute, folding::Reading, matched_value,
+};
 
 /// One condition on one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -52,7 +52,11 @@ impl Policy {
                 units => Some((index, Some(self.contract(index, units.parse().ok()?)?))),
             }
         };
-        if self.takes_contracts() { attributes.iter().filter_map(read).collect() } else { Vec::new() }
+        if self.takes_contracts() {
+            attributes.iter().filter_map(read).collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// The limit at `index` with another quota, if it can count that.

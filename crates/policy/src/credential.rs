@@ -74,10 +74,16 @@ mod tests {
             };
             let (set, _) = set.with_runtime_overrides(&SECRET, &[block.into()]);
 
-            for (sent, expected) in FORMS.map(|it| (it, (9, 1))).into_iter().chain([("Bearer kk", (1, 0))]) {
+            for (sent, expected) in
+                FORMS.map(|it| (it, (9, 1))).into_iter().chain([("Bearer kk", (1, 0))])
+            {
                 let attributes = [("api_key", sent)];
                 let quota = set.policies[0].applied_limits(&attributes)[0].quota;
-                assert_eq!((quota, set.global_blocks(&attributes).len()), expected, "{named}, {sent}");
+                assert_eq!(
+                    (quota, set.global_blocks(&attributes).len()),
+                    expected,
+                    "{named}, {sent}"
+                );
             }
         }
     }
@@ -88,7 +94,10 @@ mod tests {
         for (sent, counted) in FORMS.into_iter().zip(["k", "Bearer k", "Bearer k", "Token k"]) {
             let hasher = CallerHasher::new(&SECRET).part("api").part("api_key").part(counted);
             let attributes = [("api_key", sent)];
-            assert_eq!(set.policies[0].caller(&SECRET, &attributes), hasher.finish().without_anchor());
+            assert_eq!(
+                set.policies[0].caller(&SECRET, &attributes),
+                hasher.finish().without_anchor()
+            );
             assert!(set.policies[0].shown(&attributes).eq(attributes));
         }
     }

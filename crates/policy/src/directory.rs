@@ -7,8 +7,8 @@ use alloc::{format, string::String, sync::Arc, vec::Vec};
 use tidegate_model::time::{Anchor, Zone};
 
 use super::{
-    AdjustedLimit, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, PolicySet, QuotaError,
-    attribute,
+    AdjustedLimit, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, PolicySet,
+    QuotaError, attribute,
 };
 
 /// The attribute that names a customer.
@@ -85,7 +85,11 @@ impl DirectoryOutline {
     /// Explains why a limit that `new` renames would no longer get its customers' own quotas, if that is so.
     pub fn lost_column(&self, old: &PolicySet, new: &PolicySet) -> Option<String> {
         let column = |limit: &Limit| self.limits.iter().find(|name| limit.is_known_as(name));
-        let mut limits = old.policies.iter().filter(|policy| self.governs(policy)).flat_map(|policy| &policy.limits);
+        let mut limits = old
+            .policies
+            .iter()
+            .filter(|policy| self.governs(policy))
+            .flat_map(|policy| &policy.limits);
         limits.find_map(|limit| {
             let name = column(limit)?;
             let (_, renamed) = new.limit(limit.id).filter(|(_, renamed)| column(renamed).is_none())?;
@@ -100,7 +104,8 @@ impl DirectoryOutline {
 
     /// Whether each of the policy's keys has an attribute that rows add.
     fn names_all_callers(&self, policy: &Policy) -> bool {
-        !policy.key.is_empty() && policy.key.iter().all(|names| names.iter().any(|name| self.adds(name)))
+        !policy.key.is_empty()
+            && policy.key.iter().all(|names| names.iter().any(|name| self.adds(name)))
     }
 }
 
@@ -114,7 +119,8 @@ impl PolicySet {
                 outline.governs(policy) && outline.limits.iter().any(|name| limit.is_known_as(name))
             });
             // Other regions are trusted up to the largest quota of a limit.
-            let largest: Vec<_> = limits.map(|it| AdjustedLimit { limit: it.largest(), tier: "".into() }).collect();
+            let largest: Vec<_> =
+                limits.map(|it| AdjustedLimit { limit: it.largest(), tier: "".into() }).collect();
             let is_matched = policy.matches.iter().any(|one| outline.adds(&one.attribute));
             let needs_row = !policy.shadow && (is_matched || outline.names_all_callers(policy));
             let has_contracts = !largest.is_empty();
@@ -123,7 +129,8 @@ impl PolicySet {
             }
 
             let mut own = Policy::clone(policy);
-            own.directory = Some(DirectoryLink { outline: Arc::clone(outline), has_contracts, needs_row });
+            own.directory =
+                Some(DirectoryLink { outline: Arc::clone(outline), has_contracts, needs_row });
             own.adjusted.extend(largest);
             Arc::new(own.with_variants())
         };
@@ -137,7 +144,8 @@ impl PolicySet {
             let route = FoldedRoute::of(attributes);
             let mut budget = MatchBudget::ENFORCED;
             // A request that is too long to match could apply to any policy.
-            self.policies.iter().any(|it| it.misses_row(attributes, &route, &mut budget)) || budget.is_spent()
+            self.policies.iter().any(|it| it.misses_row(attributes, &route, &mut budget))
+                || budget.is_spent()
         }
     }
 
@@ -150,7 +158,9 @@ impl PolicySet {
     ) -> Option<QuotaError> {
         let governed = self.policies.iter().filter(|it| !it.shadow && directory.governs(it));
         let limits = governed.flat_map(|policy| &policy.limits);
-        limits.filter(|own| own.is_known_as(limit)).find_map(|own| own.algorithm_for(quota, None).err())
+        limits
+            .filter(|own| own.is_known_as(limit))
+            .find_map(|own| own.algorithm_for(quota, None).err())
     }
 
     /// The attributes from which enforced limits take their billing dates. A name may repeat.
@@ -167,7 +177,9 @@ impl PolicySet {
         };
         self.policies.iter().filter(fits).find_map(|policy| {
             let counting = policy.limits_for(row).chain(policy.unlimited_for(row));
-            let undated = counting.map(|index| policy.limit(index)).filter(|it| policy.anchor_of(it, row).is_none());
+            let undated = counting
+                .map(|index| policy.limit(index))
+                .filter(|it| policy.anchor_of(it, row).is_none());
             undated.filter_map(|limit| limit.anchor.as_deref()).find(|name| directory.adds(name))
         })
     }
@@ -177,12 +189,22 @@ impl Policy {
     /// The conditions of its `match`, its overrides and its cost rules.
     pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
         let of_overrides = self.overrides.iter().flat_map(|entry| &entry.matches);
-        self.matches.iter().chain(of_overrides).chain(self.costs.iter().flat_map(|rule| &rule.matches))
+        self.matches
+            .iter()
+            .chain(of_overrides)
+            .chain(self.costs.iter().flat_map(|rule| &rule.matches))
     }
 
     /// Whether the policy could apply to a request that has no row, and would need one.
-    fn misses_row(&self, attributes: &Attributes<'_>, route: &FoldedRoute<'_>, budget: &mut MatchBudget) -> bool {
-        let Some(DirectoryLink { outline, needs_row: true, .. }) = &self.directory else { return false };
+    fn misses_row(
+        &self,
+        attributes: &Attributes<'_>,
+        route: &FoldedRoute<'_>,
+        budget: &mut MatchBudget,
+    ) -> bool {
+        let Some(DirectoryLink { outline, needs_row: true, .. }) = &self.directory else {
+            return false;
+        };
         // A directory may call its customers `tenant`, for example, and an application may then send that.
         let is_named = outline.names_all_callers(self) && !self.is_anonymous(attributes);
         let mut others = self.matches.iter().filter(|one| !outline.adds(&one.attribute));
@@ -197,13 +219,15 @@ impl Policy {
 
     /// Whether a row of the directory may set quotas that these attributes do not show.
     pub fn may_lack_row(&self, attributes: &Attributes<'_>) -> bool {
-        self.takes_contracts() && attribute(attributes, Lookup::ATTRIBUTE) != Some(Lookup::Found.as_str())
+        self.takes_contracts()
+            && attribute(attributes, Lookup::ATTRIBUTE) != Some(Lookup::Found.as_str())
     }
 }
 
 /// Whether limits with `anchor` accept this text as a billing date.
 pub fn is_valid_date(text: &str) -> bool {
-    Anchor::parse_date(text).is_some() || Zone::named("UTC").and_then(|zone| Anchor::parse(text, zone)).is_some()
+    Anchor::parse_date(text).is_some()
+        || Zone::named("UTC").and_then(|zone| Anchor::parse(text, zone)).is_some()
 }
 
 #[cfg(test)]
@@ -241,7 +265,9 @@ mod tests {
             let attributes =
                 [("customer", customer), ("tier", "pro"), ("ip", "::1"), ("quota.monthly", text)];
             let limits = set.explain(&attributes).into_iter().flat_map(|policy| policy.limits);
-            limits.map(|limit| limit.applied.map(|it| (it.quota, it.allows_overage()))).collect::<Vec<_>>()
+            limits
+                .map(|limit| limit.applied.map(|it| (it.quota, it.allows_overage())))
+                .collect::<Vec<_>>()
         };
 
         let others = [Some((50, false)), Some((3, false))];
@@ -277,8 +303,11 @@ mod tests {
         ] {
             let limit = "limit = [{ name = 'l', quota = 1, window = '1h' }]";
             let set = linked(&format!("[[policy]]\nname = 'p'\n{limit}\n{settings}"));
-            let attributes =
-                [("api_key", "k"), ("route", "/API/x"), (Lookup::ATTRIBUTE, Lookup::UnknownKey.as_str())];
+            let attributes = [
+                ("api_key", "k"),
+                ("route", "/API/x"),
+                (Lookup::ATTRIBUTE, Lookup::UnknownKey.as_str()),
+            ];
             assert_eq!(set.denies_unknown_key(&attributes), expected, "{settings}");
             assert!(!set.denies_unknown_key(&attributes[..2]));
         }

@@ -10,10 +10,11 @@ use prefix_trie::joint::JointPrefixSet;
 use tidegate_model::ids::{CallerHasher, Secret};
 
 use crate::{
-    API_KEY, Glob, IpNetwork, MatchBudget, split_credential,
+    API_KEY, Glob, IpNetwork, MatchBudget,
     folding::{Reading, fold_case},
     host::normal_pattern,
     network::parse_address,
+    split_credential,
 };
 
 /// Trying this many patterns one by one is faster than an index.

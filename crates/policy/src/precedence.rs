@@ -7,8 +7,10 @@
 use alloc::{borrow::Cow, vec::Vec};
 
 use super::{
-    Adjustment, Adjustments, AppliedLimit, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA, MatchBudget,
-    OnStoreFailure, Policy, QuotaSource, Tier, Until, contract::{Contract, Contracts}, folding::Reading,
+    Adjustment, Adjustments, AppliedLimit, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA,
+    MatchBudget, OnStoreFailure, Policy, QuotaSource, Tier, Until,
+    contract::{Contract, Contracts},
+    folding::Reading,
 };
 
 /// How many overrides that end one after another a retry time allows for.
@@ -40,7 +42,11 @@ type Resolution<'a> = (Option<AppliedLimit>, QuotaSource<'a>);
 
 /// How `quotas` change the limit at `index`, if they do.
 #[inline]
-fn change_by<'a>(quotas: &Adjustments, index: usize, source: QuotaSource<'a>) -> Option<Resolution<'a>> {
+fn change_by<'a>(
+    quotas: &Adjustments,
+    index: usize,
+    source: QuotaSource<'a>,
+) -> Option<Resolution<'a>> {
     Some(match quotas.of(index)? {
         Adjustment::Quota(adjusted) => (Some((adjusted as usize).into()), source),
         Adjustment::Unlimited => (None, source),
@@ -69,13 +75,18 @@ impl<'a> QuotaSources<'a> {
         let (applied, source) = self.resolve_quota(index);
         // A plan may include no units at all.
         let is_of_plan = matches!(source, QuotaSource::Limit | QuotaSource::Tier(_));
-        let Some(capped) = applied.filter(|_| self.allows_overage(index) && (is_of_plan || !self.is_zero(applied))) else {
+        let Some(capped) = applied
+            .filter(|_| self.allows_overage(index) && (is_of_plan || !self.is_zero(applied)))
+        else {
             return (applied, source);
         };
 
         let enforcement = Enforcement::Overage;
         let overage = match capped.contract {
-            Some(contract) => Some(AppliedLimit { contract: Some(Contract { enforcement, ..contract }), ..capped }),
+            Some(contract) => Some(AppliedLimit {
+                contract: Some(Contract { enforcement, ..contract }),
+                ..capped
+            }),
             None => self.policy.variant(capped.index, enforcement).map(AppliedLimit::from),
         };
         (overage.or(applied), source)
@@ -101,16 +112,18 @@ impl<'a> QuotaSources<'a> {
 
         // A bucket's burst scales with a raise, and may then be smaller than one that an override has set.
         let limit = self.policy.applied(usual);
-        let is_larger = raise.0.map(|raised| self.policy.limit(raised.index)).is_none_or(|raised| {
-            raised.quota > limit.quota && raised.capacity() >= limit.capacity()
-        });
+        let is_larger =
+            raise.0.map(|raised| self.policy.limit(raised.index)).is_none_or(|raised| {
+                raised.quota > limit.quota && raised.capacity() >= limit.capacity()
+            });
         if is_larger { raise } else { (applied, source) }
     }
 
     /// The largest raise of the limit at `index`, among those that no newer quota has superseded.
     #[inline]
     fn raise(&self, index: usize) -> Option<Resolution<'a>> {
-        let changes = self.overrides.iter().filter_map(|(quotas, source)| change_by(quotas, index, *source));
+        let changes =
+            self.overrides.iter().filter_map(|(quotas, source)| change_by(quotas, index, *source));
         let raises = changes.take_while(|(_, source)| is_raise(*source));
         raises.max_by_key(|(raised, _)| raised.map_or(u64::MAX, |it| self.policy.quota_of(it)))
     }
@@ -125,12 +138,15 @@ impl<'a> QuotaSources<'a> {
     #[inline]
     fn resolve_without_raises(&self, index: usize) -> Resolution<'a> {
         let overrides = self.overrides.iter().filter(|(_, source)| !is_raise(*source));
-        let of_overrides = overrides.filter_map(|(quotas, source)| change_by(quotas, index, *source));
+        let of_overrides =
+            overrides.filter_map(|(quotas, source)| change_by(quotas, index, *source));
         let of_row = self.row.and_then(|row| change_by(row, index, QuotaSource::Row));
         let contract = self.contracts.iter().find(|(of, _)| *of == index);
         let of_contract = contract.map(|(_, applied)| (*applied, QuotaSource::Directory));
         // A tier's quota of 0 is not a block: it leaves a feature out of a plan, and an override may grant it.
-        let of_tier = || self.tier.and_then(|tier| change_by(&tier.quotas, index, QuotaSource::Tier(&tier.name)));
+        let of_tier = || {
+            self.tier.and_then(|tier| change_by(&tier.quotas, index, QuotaSource::Tier(&tier.name)))
+        };
 
         // Among equal keys, the first wins.
         let changes = of_overrides.chain(of_row).chain(of_contract);

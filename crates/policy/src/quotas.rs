@@ -118,7 +118,11 @@ impl Limit {
     }
 
     /// The limit's algorithm, sized for another quota.
-    pub(super) fn algorithm_for(&self, quota: u64, burst: Option<u64>) -> Result<Algorithm, QuotaError> {
+    pub(super) fn algorithm_for(
+        &self,
+        quota: u64,
+        burst: Option<u64>,
+    ) -> Result<Algorithm, QuotaError> {
         self.algorithm.check_quota(quota)?;
         let adjusted = |bucket: Bucket| {
             if quota == 0 {

@@ -164,7 +164,8 @@ impl Policy {
     fn row<'a>(&self, rows: &'a PolicyRows, attributes: &Attributes<'_>) -> Option<&'a StoredRow> {
         let name = self.client_attribute()?;
         let client = attribute(attributes, name)?;
-        let mut forms = (name == crate::API_KEY).then(|| crate::credential_forms(client)).into_iter().flatten();
+        let mut forms =
+            (name == crate::API_KEY).then(|| crate::credential_forms(client)).into_iter().flatten();
         self.row_of(rows, client).or_else(|| forms.find_map(|form| self.row_of(rows, &form)))
     }
 

@@ -8,10 +8,10 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use hashbrown::{HashMap, HashTable};
 
 use super::{
-    API_KEY, credential_forms, Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet,
-    RowError, Until, canonical_value, counted_address, error::QuotedText,
-    folding::without_parameters, network::NetworkMap, parse_address, quotas::Terms,
-    suggest::choices,
+    API_KEY, Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy,
+    PolicySet, RowError, Until, canonical_value, counted_address, credential_forms,
+    error::QuotedText, folding::without_parameters, network::NetworkMap, parse_address,
+    quotas::Terms, suggest::choices,
 };
 use tidegate_model::{
     ids::{CallerHasher, Secret},

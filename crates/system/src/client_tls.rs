@@ -133,7 +133,13 @@ impl ServerVerifier {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let algorithms = certs::crypto_provider().signature_verification_algorithms;
-        Ok(Self { roots, pinned, names_for_addresses: Vec::new(), expected: ExpectedName::Host, algorithms })
+        Ok(Self {
+            roots,
+            pinned,
+            names_for_addresses: Vec::new(),
+            expected: ExpectedName::Host,
+            algorithms,
+        })
     }
 
     /// Sets the name that certificates must have.
@@ -213,7 +219,9 @@ impl ServerCertVerifier for ServerVerifier {
         match &self.expected {
             ExpectedName::Host if !has_other_name => verify_name(server)?,
             ExpectedName::Named(name) if common_name.as_ref() != Some(name) => {
-                verify_name(&name.as_str().try_into().map_err(|_| CertificateError::NotValidForName)?)?;
+                verify_name(
+                    &name.as_str().try_into().map_err(|_| CertificateError::NotValidForName)?,
+                )?;
             }
             ExpectedName::Host | ExpectedName::Named(_) | ExpectedName::Any => {}
         }

@@ -58,7 +58,8 @@ impl<R: BufRead> CsvReader<R> {
                 is_quoted: false,
             });
         let record = StringRecord::new();
-        let mut csv = Self { reader, record, header: Vec::new(), header_line: 1, saved_width: 0, delimiter };
+        let mut csv =
+            Self { reader, record, header: Vec::new(), header_line: 1, saved_width: 0, delimiter };
         if names_delimiter {
             csv.next_row()?;
         }
@@ -164,7 +165,8 @@ impl<R: BufRead> Read for LineFeed<R> {
         let length = line.read(into)?;
         self.text.consume(length);
 
-        self.is_quoted ^= into[..length].iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"'));
+        self.is_quoted ^=
+            into[..length].iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"'));
         self.row.1 += length;
         if self.row.1 > MAX_ROW_BYTES {
             let message = format!(
@@ -224,7 +226,10 @@ mod tests {
 
     #[test]
     fn a_first_line_may_name_the_delimiter() {
-        assert_eq!(rows("sep=;\ncustomer;used\na,b,c;1\n").unwrap(), [(3, "a,b,c".into(), "1".into())]);
+        assert_eq!(
+            rows("sep=;\ncustomer;used\na,b,c;1\n").unwrap(),
+            [(3, "a,b,c".into(), "1".into())]
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 from ._connection import Response
-from ._problem import problem_of
+from ._problem import denial_status, problem_of
 
 if TYPE_CHECKING:
     from ._settlement import Slot
@@ -103,7 +103,7 @@ def decision_of(payload: Any, headers: Mapping[str, str], node: int) -> Decision
             error = f"the node reported a store failure: {reason}"
             return Decision("unavailable", 503, headers, body=payload, error=error)
         case {"allowed": False, "limits": list()}:
-            return Decision("denied", 429, headers, body=payload)
+            return Decision("denied", denial_status(payload), headers, body=payload)
     raise ValueError("the response has no decision")
 
 

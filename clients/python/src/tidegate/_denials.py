@@ -9,6 +9,7 @@ from threading import RLock
 from typing import NamedTuple
 
 from ._decision import Decision
+from ._problem import denial_status
 from ._fork import reset_after_fork
 from ._steps import monotonic
 
@@ -95,4 +96,4 @@ def _aged(denial: _Denial, now: float) -> Decision:
             lambda reset: f"{reset[1]}{max(0, int(reset[2]) - int(age))}",
             headers["ratelimit"],
         )
-    return Decision("denied", 429, headers, body=body)
+    return Decision("denied", denial_status(body), headers, body=body)

@@ -17,10 +17,17 @@ SENTENCES = {
 }
 
 
+def denial_status(payload: Mapping[str, Any]) -> int:
+    """The status with which to pass a denial on to the customer."""
+    return 401 if payload.get("reason") == "unknown_key" else 429
+
+
 def problem_of(status: int, payload: Mapping[str, Any], retry_after: int | None) -> dict[str, Any]:
     problem = {"type": "about:blank", "title": HTTPStatus(status).phrase, "status": status}
     if status == 503:
         problem["detail"] = "The rate limiter failed, please try again later."
+    if status == 401:
+        problem["detail"] = "The API key is unknown, or has been revoked."
     if status == 429:
         detail = "Your requests are blocked."  # A block without a policy names no limit.
         if limit := payload.get("limit"):

@@ -39,10 +39,10 @@ class TidegateThrottle(BaseThrottle):  # type: ignore[misc]
         decision = request.tidegate = check.send(request) if isinstance(check, Check) else check
         view.headers.update(decision.headers)
         self._retry_after = decision.retry_after
-        if decision.outcome == "denied":
+        if decision.status == 429:
             return False
         if not decision.allowed:
-            # Returning `False` would report the failure as a 429.
+            # Returning `False` would report a failure or an unknown key as a 429.
             error = APIException(decision.message, code=decision.outcome)
             error.status_code = decision.status
             raise error

@@ -10,7 +10,8 @@ use super::{
 use crate::{
     ids::{Key, LimitId, Secret},
     policy::{
-        Algorithm, AppliedLimit, Attributes, CheckBudget, FoldedRoute, Limit, OnStoreFailure, Policy, PolicySet,
+        Algorithm, AppliedLimit, Attributes, CheckBudget, FoldedRoute, Limit, OnStoreFailure,
+        Policy, PolicySet,
     },
 };
 

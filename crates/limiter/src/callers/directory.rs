@@ -38,11 +38,15 @@ impl Profile {
         let mut known = borrowed(given);
         known.extend(borrowed(&self.labels));
         // A customer's labels may have a key that now belongs to another customer.
-        let is_in_key = |(name, _): &(&str, &str)| policy.key.iter().flatten().any(|own| **own == **name);
+        let is_in_key =
+            |(name, _): &(&str, &str)| policy.key.iter().flatten().any(|own| **own == **name);
         let key: Vec<_> = known.iter().copied().filter(is_in_key).collect();
-        let mut terms = directory.and_then(|it| it.terms_of(&key).or_else(|| it.terms_of(&known))).unwrap_or_default();
+        let mut terms = directory
+            .and_then(|it| it.terms_of(&key).or_else(|| it.terms_of(&known)))
+            .unwrap_or_default();
 
-        let is_date = |name: &str| policy.limits.iter().any(|limit| limit.anchor.as_deref() == Some(name));
+        let is_date =
+            |name: &str| policy.limits.iter().any(|limit| limit.anchor.as_deref() == Some(name));
         terms.retain(|(name, _)| !is_date(name) || given.iter().all(|(own, _)| own != name));
         let others = given.iter().filter(|(name, _)| terms.iter().all(|(set, _)| set != name));
         [others.cloned().collect(), terms].concat()

@@ -20,13 +20,13 @@ use tidegate_core::{
 };
 use tidegate_store::catalog::CallerSlice;
 
+pub use directory::CustomerDirectory;
+pub(crate) use directory::borrowed;
 pub(crate) use history::{
     HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, Period, ProfileHistory, store_histories,
 };
 pub(crate) use names::NameCache;
 pub(crate) use profile::{Profile, Version, name_key, names_of};
-pub use directory::CustomerDirectory;
-pub(crate) use directory::borrowed;
 pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
 pub(crate) use scores::{LimitScores, Score, Scoreboard};

@@ -87,7 +87,8 @@ impl<'a> ResolvedCaller<'a> {
             let mut anchor = self.anchor(limit);
             let is_date = |(name, _): &(String, String)| limit.anchor.as_deref() == Some(name);
             if anchor.is_none() && !self.attributes.iter().any(is_date) {
-                anchor = self.policy.anchor_of(limit, &borrowed(&described)).or(stored.anchor(limit));
+                anchor =
+                    self.policy.anchor_of(limit, &borrowed(&described)).or(stored.anchor(limit));
                 let is_other = |(id, other): &&(_, _)| *id == limit.id && Some(*other) != anchor;
                 self.other_periods.extend(running.iter().filter(is_other));
             }

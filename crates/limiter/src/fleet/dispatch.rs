@@ -108,7 +108,9 @@ impl Fleet {
                 self.limiter().cancel_unstored(*reset);
                 codec::encode(&())
             }
-            RegionQuery::RegionAcceptCustomers => codec::encode(&self.region_accept_customers().await),
+            RegionQuery::RegionAcceptCustomers => {
+                codec::encode(&self.region_accept_customers().await)
+            }
             RegionQuery::NodeAcceptCustomers => codec::encode(&self.node_accept_customers()),
             RegionQuery::Traffic => codec::encode(&self.local_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),

@@ -11,7 +11,9 @@ use tokio::sync::{Mutex, Semaphore};
 pub use crate::callers::ResolvedCaller;
 pub use error::QueryError;
 pub use health::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
-pub use import::{ImportOptions, ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
+pub use import::{
+    ImportOptions, ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy,
+};
 pub use peers::held_customers::AcceptedChanges;
 pub use peers::messages::ExportWindow;
 pub use peers::overrides::{

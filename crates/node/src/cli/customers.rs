@@ -44,7 +44,9 @@ impl CustomerSettings {
         for (name, value) in &mut settings.customers {
             match (name.as_str(), value.strip_prefix("file:")) {
                 ("source", Some(path)) => *value = format!("file:{}", home.join(path).display()),
-                ("ca" | "cert" | "key" | "password_file", _) => *value = home.join(&*value).display().to_string(),
+                ("ca" | "cert" | "key" | "password_file", _) => {
+                    *value = home.join(&*value).display().to_string()
+                }
                 _ => {}
             }
         }
@@ -84,7 +86,11 @@ pub(super) fn load(
 ) -> Result<(Customers, PolicySet), CliError> {
     let failed = |error| CliError::usage(format_args!("cannot read {}: {error}", config.source));
     let directory = Arc::new(Directory::new(config));
-    let read = customers::read_all(&config.source, &directory, Needs::of(policies.clone().into(), None).into());
+    let read = customers::read_all(
+        &config.source,
+        &directory,
+        Needs::of(policies.clone().into(), None).into(),
+    );
     let reading = runtime()?.block_on(read).map_err(failed)?;
     let Report { invalid, warnings, .. } = reading.commit(false, 0, |_| ()).map_err(failed)?;
 

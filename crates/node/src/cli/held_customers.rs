@@ -20,14 +20,26 @@ pub(crate) enum CustomersCommand {
     },
 }
 
-pub(crate) async fn run(CustomersCommand::Accept { node }: CustomersCommand) -> Result<Exit, CliError> {
-    let result = NodeListener::admin(&node.url, &node.access).send(Method::POST, "/v1/customers/accept", None).await?;
+pub(crate) async fn run(
+    CustomersCommand::Accept { node }: CustomersCommand,
+) -> Result<Exit, CliError> {
+    let result = NodeListener::admin(&node.url, &node.access)
+        .send(Method::POST, "/v1/customers/accept", None)
+        .await?;
     match result["nodes"].as_u64() {
         Some(0) | None => output::line("No node that responded has held back a change."),
-        Some(nodes) => output::line(&format!("Accepted the held changes (rows: {}, nodes: {nodes}).", result["rows"])),
+        Some(nodes) => output::line(&format!(
+            "Accepted the held changes (rows: {}, nodes: {nodes}).",
+            result["rows"]
+        )),
     }
 
-    let missing: Vec<_> = result["missing_regions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let missing: Vec<_> = result["missing_regions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
     if missing.is_empty() {
         return Ok(Exit::Done);
     }

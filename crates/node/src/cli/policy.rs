@@ -151,7 +151,9 @@ pub(crate) fn explain(arguments: &Explain) -> Result<Exit, CliError> {
     }
 
     if policies.denies_unknown_key(&attributes) {
-        output::line("The request is denied with `unknown_key`, because a policy needs its customer.");
+        output::line(
+            "The request is denied with `unknown_key`, because a policy needs its customer.",
+        );
         return Ok(Exit::Done);
     }
 

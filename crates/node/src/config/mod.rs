@@ -252,7 +252,10 @@ impl Default for IdentityConfig {
 impl IdentityConfig {
     /// The headers that may have a request's key, in order.
     pub fn key_headers(&self) -> impl Iterator<Item = &str> {
-        self.headers.iter().filter(|one| one.attribute == tidegate_core::policy::API_KEY).map(|one| &*one.header)
+        self.headers
+            .iter()
+            .filter(|one| one.attribute == tidegate_core::policy::API_KEY)
+            .map(|one| &*one.header)
     }
 
     /// Whether a proxy at this address is trusted to report its client's address.

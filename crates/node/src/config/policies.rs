@@ -42,7 +42,9 @@ pub(super) enum SourceUrlError {
     OptionalTls,
     #[error("has no TLS, but there are certificates: add sslmode=require")]
     MissingTls,
-    #[error("has sslmode=verify-ca, which needs the server's own CA: set `ca`, or add sslrootcert=PATH")]
+    #[error(
+        "has sslmode=verify-ca, which needs the server's own CA: set `ca`, or add sslrootcert=PATH"
+    )]
     MissingCa,
     #[error("has {0}, but `{1}` is set too: remove one")]
     Repeats(&'static str, &'static str),

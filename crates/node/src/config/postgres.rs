@@ -1,6 +1,9 @@
 //! Connection settings for PostgreSQL.
 
-use std::{fmt, path::{Path, PathBuf}};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
 
 use percent_encoding::percent_decode_str;
 use tidegate_system::client_tls::{ClientTls, ExpectedName};
@@ -43,7 +46,11 @@ pub struct PostgresAddress {
 
 impl PostgresAddress {
     /// Parses a libpq URL with an extra `table` parameter. Errors never include the URL.
-    pub(super) fn parse(url: &str, base: PathBuf, options: PostgresOptions<'_>) -> Result<Self, SourceUrlError> {
+    pub(super) fn parse(
+        url: &str,
+        base: PathBuf,
+        options: PostgresOptions<'_>,
+    ) -> Result<Self, SourceUrlError> {
         let (server, query) = url.split_once('?').unwrap_or((url, ""));
         let mut table = "rate_limits";
         let mut others = Vec::new();
@@ -83,9 +90,13 @@ impl PostgresServer {
                         expected_name = ExpectedName::Any;
                     }
                 }
-                Some(("sslrootcert", _)) if tls.ca.is_some() => return Err(SourceUrlError::Repeats("sslrootcert", "ca")),
+                Some(("sslrootcert", _)) if tls.ca.is_some() => {
+                    return Err(SourceUrlError::Repeats("sslrootcert", "ca"));
+                }
                 Some(("sslrootcert", "system")) => {}
-                Some(("sslrootcert", path)) => tls.ca = Some(directory.join(&*percent_decode_str(path).decode_utf8_lossy())),
+                Some(("sslrootcert", path)) => {
+                    tls.ca = Some(directory.join(&*percent_decode_str(path).decode_utf8_lossy()))
+                }
                 _ => parameters.push(parameter),
             }
         }
@@ -112,7 +123,8 @@ impl PostgresServer {
         if server.get_ssl_mode() != SslMode::Require {
             server.ssl_mode(SslMode::Disable);
         }
-        let has_certificates = tls.ca.is_some() || tls.client.is_some() || expected_name != ExpectedName::Host;
+        let has_certificates =
+            tls.ca.is_some() || tls.client.is_some() || expected_name != ExpectedName::Host;
         if has_certificates && server.get_ssl_mode() != SslMode::Require {
             return Err(SourceUrlError::MissingTls);
         }

@@ -62,25 +62,40 @@ pub(crate) fn write(path: &Path, directory: &Directory) -> io::Result<()> {
         let mut out = BufWriter::new(file);
         serde_json::to_writer(&mut out, &header)?;
         out.write_all(b"\n")?;
-        tables.iter().flat_map(|table| &table.0).try_for_each(|rows| out.write_all(rows.bytes()))?;
+        tables
+            .iter()
+            .flat_map(|table| &table.0)
+            .try_for_each(|rows| out.write_all(rows.bytes()))?;
         out.flush()
     })
 }
 
 /// Reads the file, which must have been written with the same `by` and `hash`. Blocks.
-pub(crate) fn read(path: &Path, config: &CustomersConfig, policies: Arc<PolicySet>) -> io::Result<Arc<Directory>> {
+pub(crate) fn read(
+    path: &Path,
+    config: &CustomersConfig,
+    policies: Arc<PolicySet>,
+) -> io::Result<Arc<Directory>> {
     let mut file = BufReader::new(File::open(path)?);
     let mut line = String::new();
     file.read_line(&mut line)?;
     let Header { version, by, is_hashed, salt, columns, rows } = serde_json::from_str(&line)?;
     if version > VERSION || (&by, is_hashed) != (&config.by, config.is_hashed) {
-        return Err(io::Error::other("it was written for another `by` or `hash`, or by a later release"));
+        return Err(io::Error::other(
+            "it was written for another `by` or `hash`, or by a later release",
+        ));
     }
 
     let directory = Directory { salt, ..Directory::new(config) };
     if version == 1 {
         let directory = Arc::new(directory);
-        migrate(&mut file, &serde_json::from_value(columns)?, serde_json::from_value(rows)?, &directory, policies)?;
+        migrate(
+            &mut file,
+            &serde_json::from_value(columns)?,
+            serde_json::from_value(rows)?,
+            &directory,
+            policies,
+        )?;
         return Ok(directory);
     }
 
@@ -96,7 +111,9 @@ fn read_table(file: &mut impl Read, count: usize) -> io::Result<Table> {
     let mut shards: Vec<Rows> = (0..SHARDS).map(|_| Rows::default()).collect();
     for _ in 0..count {
         let (digest, [state]) = (read_array(file)?, read_array(file)?);
-        let state = RowState::ALL.get(usize::from(state)).ok_or_else(|| io::Error::other("a row is damaged"))?;
+        let state = RowState::ALL
+            .get(usize::from(state))
+            .ok_or_else(|| io::Error::other("a row is damaged"))?;
         shards[shard_of(&digest)].push(&digest, *state, &read_text(file)?);
     }
     Ok(Table(shards.into_iter().map(|rows| Arc::new(rows.iter().collect())).collect()))
@@ -126,8 +143,11 @@ fn migrate(
         let mut values = text.split('\0');
         let mut cells = vec![""];
         cells.extend(values.by_ref().take(columns.attributes.len()));
-        let quotas = values.next().unwrap_or_default().split(',').filter_map(|quota| quota.split_once('='));
-        let quota_of = |limit: &String| quotas.clone().find(|(name, _)| name == limit).map_or("", |(_, quota)| quota);
+        let quotas =
+            values.next().unwrap_or_default().split(',').filter_map(|quota| quota.split_once('='));
+        let quota_of = |limit: &String| {
+            quotas.clone().find(|(name, _)| name == limit).map_or("", |(_, quota)| quota)
+        };
         cells.extend(columns.limits.iter().map(quota_of));
         reading.add_copied(digest, &cells);
     }

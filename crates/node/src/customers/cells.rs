@@ -41,7 +41,12 @@ pub(super) struct Columns(pub(super) Vec<Column>);
 
 impl Default for Columns {
     fn default() -> Self {
-        Self(vec![Column { id: CUSTOMER_ID, name: CUSTOMER.into(), role: Role::Unused, is_missing: false }])
+        Self(vec![Column {
+            id: CUSTOMER_ID,
+            name: CUSTOMER.into(),
+            role: Role::Unused,
+            is_missing: false,
+        }])
     }
 }
 
@@ -50,7 +55,10 @@ impl Columns {
     pub(super) fn insert(&mut self, name: &str, role: Role) -> ColumnId {
         let at = self.0.iter().position(|column| column.name == name).unwrap_or(self.0.len());
         let id = (CUSTOMER_ID..).nth(at).expect("only columns that policies use get an ID");
-        self.0.splice(at..self.0.len().min(at + 1), [Column { id, name: name.into(), role, is_missing: false }]);
+        self.0.splice(
+            at..self.0.len().min(at + 1),
+            [Column { id, name: name.into(), role, is_missing: false }],
+        );
         id
     }
 
@@ -84,8 +92,15 @@ impl Columns {
         let names = self.used().map(|column| &column.name);
         DirectoryOutline {
             by: by.into(),
-            attributes: names.clone().filter(|name| !name.starts_with(QUOTA_PREFIX)).cloned().collect(),
-            limits: names.filter_map(|name| name.strip_prefix(QUOTA_PREFIX)).map(Into::into).collect(),
+            attributes: names
+                .clone()
+                .filter(|name| !name.starts_with(QUOTA_PREFIX))
+                .cloned()
+                .collect(),
+            limits: names
+                .filter_map(|name| name.strip_prefix(QUOTA_PREFIX))
+                .map(Into::into)
+                .collect(),
         }
     }
 }

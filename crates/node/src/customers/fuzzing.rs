@@ -21,12 +21,19 @@ pub(crate) fn fuzz_file(bytes: &[u8]) {
     let file = NamedTempFile::new().expect("a file can be made");
     fs::write(&file, bytes).expect("it can be written");
     let source = CustomerSource::File(file.path().into());
-    let config = CustomersConfig { source, by: "api_key".into(), is_hashed: false, allows_unknown_keys: false };
+    let config = CustomersConfig {
+        source,
+        by: "api_key".into(),
+        is_hashed: false,
+        allows_unknown_keys: false,
+    };
     let directory = Arc::new(Directory::new(&config));
 
     let has_changed = || {
-        let mut reading = Reading::begin(&directory, Extent::All, Needs::of(Arc::clone(&PARSED), None).into());
-        let report = read_file(file.path(), &mut reading).and_then(|()| reading.commit(false, 0, |_| ()));
+        let mut reading =
+            Reading::begin(&directory, Extent::All, Needs::of(Arc::clone(&PARSED), None).into());
+        let report =
+            read_file(file.path(), &mut reading).and_then(|()| reading.commit(false, 0, |_| ()));
         report.ok().map(|report| report.has_changed)
     };
     let first = has_changed();

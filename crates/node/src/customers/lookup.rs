@@ -40,18 +40,27 @@ impl Customers {
 
     /// Removes the directory's attributes, other than `trusted` ones, from those that a gateway has taken from its client.
     /// Returns whether they have named a customer.
-    pub fn remove_claims<T: AsRef<str>>(&self, attributes: &mut Vec<(T, T)>, trusted: &[String]) -> bool {
+    pub fn remove_claims<T: AsRef<str>>(
+        &self,
+        attributes: &mut Vec<(T, T)>,
+        trusted: &[String],
+    ) -> bool {
         let Some(directory) = &self.0 else { return false };
         let snapshot = directory.snapshot.load();
-        let claims = attributes.extract_if(.., |(name, _)| snapshot.is_claim(name.as_ref(), trusted));
-        claims.filter(|(name, value)| name.as_ref() == CUSTOMER && value.as_ref() != NO_VALUE).count() > 0
+        let claims =
+            attributes.extract_if(.., |(name, _)| snapshot.is_claim(name.as_ref(), trusted));
+        claims
+            .filter(|(name, value)| name.as_ref() == CUSTOMER && value.as_ref() != NO_VALUE)
+            .count()
+            > 0
     }
 }
 
 impl Snapshot {
     #[inline]
     fn is_claim(&self, name: &str, trusted: &[String]) -> bool {
-        self.columns.used().any(|column| column.name == name) && !trusted.iter().any(|own| own == name)
+        self.columns.used().any(|column| column.name == name)
+            && !trusted.iter().any(|own| own == name)
     }
 
     #[inline]
@@ -69,7 +78,11 @@ impl Snapshot {
     fn find(&self, table: TableName, digest: Digest, former_at: Option<u64>) -> Option<RowRef> {
         let rows = if let TableName::Keys = table { &self.keys } else { &self.customers };
         let current = rows.get(&digest).map(|row| RowRef { digest, table, at: row.at });
-        current.or_else(|| self.versions(&digest, former_at?).max_by_key(|row| replaced_at(*row)).map(RowRef::former))
+        current.or_else(|| {
+            self.versions(&digest, former_at?)
+                .max_by_key(|row| replaced_at(*row))
+                .map(RowRef::former)
+        })
     }
 
     /// The version of a row that was in force just before `time`, if that has been replaced since.
@@ -81,7 +94,11 @@ impl Snapshot {
 
 impl Directory {
     #[inline]
-    fn find<T: AsRef<str>>(self: &Arc<Self>, attributes: &[(T, T)], former_at: Option<u64>) -> CustomerRow {
+    fn find<T: AsRef<str>>(
+        self: &Arc<Self>,
+        attributes: &[(T, T)],
+        former_at: Option<u64>,
+    ) -> CustomerRow {
         let snapshot = self.snapshot.load_full();
         let value_of = |wanted: &str| {
             let found = attributes.iter().find(|(name, _)| name.as_ref() == wanted);
@@ -89,12 +106,16 @@ impl Directory {
         };
 
         let sent = value_of(&self.by);
-        let key = sent.and_then(|key| self.digests_of_key(key).find_map(|it| snapshot.find(TableName::Keys, it, former_at)));
+        let key = sent.and_then(|key| {
+            self.digests_of_key(key).find_map(|it| snapshot.find(TableName::Keys, it, former_at))
+        });
         let name = match key {
             Some(key) => cell(snapshot.row(key).text, CUSTOMER_ID),
             None => value_of(CUSTOMER).filter(|_| self.by != CUSTOMER),
         };
-        let terms = name.and_then(|name| snapshot.find(TableName::Customers, self.digest_of_customer(name), former_at));
+        let terms = name.and_then(|name| {
+            snapshot.find(TableName::Customers, self.digest_of_customer(name), former_at)
+        });
 
         let result = match (key.or(terms), sent, name) {
             (Some(_), ..) => Some(Lookup::Found),
@@ -102,7 +123,14 @@ impl Directory {
             (None, ..) => None,
         };
         let has_padded_key = sent.is_some_and(|key| bare(key).len() < key.len());
-        CustomerRow(Some(Found { directory: Arc::clone(self), snapshot, key, terms, result, has_padded_key }))
+        CustomerRow(Some(Found {
+            directory: Arc::clone(self),
+            snapshot,
+            key,
+            terms,
+            result,
+            has_padded_key,
+        }))
     }
 }
 
@@ -164,14 +192,17 @@ impl Found {
     /// The columns that decide the request's attributes. Without a key, those are only the customer's terms.
     #[inline]
     fn columns(&self) -> impl Iterator<Item = &Column> {
-        let is_set = |column: &&Column| self.key.is_some() || self.terms.is_some() && column.role == Role::Terms;
+        let is_set = |column: &&Column| {
+            self.key.is_some() || self.terms.is_some() && column.role == Role::Terms
+        };
         self.snapshot.columns.used().filter(is_set)
     }
 
     /// The value of each of those columns, which may be empty.
     #[inline]
     fn values(&self) -> impl Iterator<Item = (&str, &str)> {
-        let [key, terms] = [self.key, self.terms].map(|row| row.map_or("", |row| self.snapshot.row(row).text));
+        let [key, terms] =
+            [self.key, self.terms].map(|row| row.map_or("", |row| self.snapshot.row(row).text));
         self.columns().map(move |column| {
             let (own, other) = if column.role == Role::Terms { (terms, key) } else { (key, terms) };
             // A row that was kept from before a column changed its role has its cell in the other table.
@@ -196,7 +227,8 @@ impl CustomerRow {
 
     /// The attributes that the directory sets. An empty value removes the request's own.
     pub fn values(&self) -> impl Iterator<Item = (&str, &str)> {
-        let result = self.0.iter().filter_map(|found| Some((Lookup::ATTRIBUTE, found.result?.as_str())));
+        let result =
+            self.0.iter().filter_map(|found| Some((Lookup::ATTRIBUTE, found.result?.as_str())));
         self.0.iter().flat_map(Found::values).chain(result)
     }
 
@@ -206,11 +238,13 @@ impl CustomerRow {
         let Some(found) = &self.0 else { return };
         // Otherwise each spelling of a key would have its own quota.
         if found.has_padded_key {
-            let keys = attributes.iter_mut().filter(|(name, _)| name.as_ref() == found.directory.by);
+            let keys =
+                attributes.iter_mut().filter(|(name, _)| name.as_ref() == found.directory.by);
             keys.for_each(|(_, key)| key.make_bare());
         }
         attributes.retain(|(name, _)| {
-            !name.as_ref().starts_with(QUOTA_PREFIX) && found.columns().all(|column| column.name != name.as_ref())
+            !name.as_ref().starts_with(QUOTA_PREFIX)
+                && found.columns().all(|column| column.name != name.as_ref())
         });
         let filled = self.values().filter(|(_, value)| !value.is_empty());
         attributes.extend(filled.map(|(name, value)| (name.into(), value.into())));
@@ -233,7 +267,9 @@ impl CustomerRow {
         for (name, value) in entries {
             match found.values().find(|(column, _)| column == name) {
                 Some((_, own)) if !own.is_empty() => *value = own.as_bytes(),
-                own if own.is_some() || found.snapshot.is_claim(name, trusted) => *value = NO_VALUE.as_bytes(),
+                own if own.is_some() || found.snapshot.is_claim(name, trusted) => {
+                    *value = NO_VALUE.as_bytes()
+                }
                 _ if found.has_padded_key && *name == found.directory.by => {
                     *value = str::from_utf8(value).map_or(value, |key| bare(key).as_bytes());
                 }
@@ -252,18 +288,27 @@ impl CustomerRow {
     pub fn earlier(&self, now: u64) -> Vec<(Self, Duration)> {
         let Some(found @ Found { directory, snapshot, .. }) = &self.0 else { return Vec::new() };
         let rows = found.key.iter().chain(&found.terms);
-        let mut times: Vec<_> = rows.flat_map(|row| snapshot.versions(&row.digest, now)).map(replaced_at).collect();
+        let mut times: Vec<_> =
+            rows.flat_map(|row| snapshot.versions(&row.digest, now)).map(replaced_at).collect();
         times.sort_unstable();
         times.dedup();
 
         let before = |time: &u64| {
-            let key = found.key.map(|key| snapshot.find_before(&key.digest, *time, now).unwrap_or(key));
+            let key =
+                found.key.map(|key| snapshot.find_before(&key.digest, *time, now).unwrap_or(key));
             let name = key.and_then(|key| cell(snapshot.row(key).text, CUSTOMER_ID));
-            let customer = name.map(|name| directory.digest_of_customer(name)).or(found.terms.map(|row| row.digest));
+            let customer = name
+                .map(|name| directory.digest_of_customer(name))
+                .or(found.terms.map(|row| row.digest));
             let terms = customer.and_then(|customer| {
-                snapshot.find_before(&customer, *time, now).or_else(|| snapshot.find(TableName::Customers, customer, None))
+                snapshot
+                    .find_before(&customer, *time, now)
+                    .or_else(|| snapshot.find(TableName::Customers, customer, None))
             });
-            (Self(Some(Found { key, terms, ..found.clone() })), Duration::from_millis(now.saturating_sub(*time)))
+            (
+                Self(Some(Found { key, terms, ..found.clone() })),
+                Duration::from_millis(now.saturating_sub(*time)),
+            )
         };
         times[times.len().saturating_sub(MAX_EARLIER)..].iter().map(before).collect()
     }

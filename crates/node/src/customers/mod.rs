@@ -13,9 +13,9 @@ pub(crate) use fuzzing::fuzz_file;
 pub use lookup::{AttributeText, CustomerRow, Customers};
 pub use needs::Needs;
 pub use reading::{InvalidRows, Reading};
+pub use source::read_all;
 #[cfg(feature = "postgres")]
 pub(crate) use source::{ChangeFeed, Replay};
-pub use source::read_all;
 pub use warnings::ignored_customer_header;
 
 pub(crate) mod cache;

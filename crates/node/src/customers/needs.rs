@@ -30,7 +30,9 @@ impl Needs {
 
     /// The used name that a heading stands for, if any.
     pub(super) fn name_of(&self, heading: &str) -> Option<&str> {
-        self.names.get(spelled_as(heading, self.names.iter().map(String::as_str))).map(String::as_str)
+        self.names
+            .get(spelled_as(heading, self.names.iter().map(String::as_str)))
+            .map(String::as_str)
     }
 
     /// Whether a column belongs to the customer rather than to the key.
@@ -40,7 +42,9 @@ impl Needs {
 
     /// Whether a source with these headings gives other columns than it has for the `earlier` needs.
     pub fn changes_columns(&self, earlier: &Self, headings: &[String]) -> bool {
-        let column = |needs: &Self, heading: &str| needs.name_of(heading).map(|name| (name.to_owned(), needs.is_term(name)));
+        let column = |needs: &Self, heading: &str| {
+            needs.name_of(heading).map(|name| (name.to_owned(), needs.is_term(name)))
+        };
         headings.iter().any(|heading| column(self, heading) != column(earlier, heading))
     }
 

@@ -3,7 +3,8 @@
 use std::{borrow::Cow, sync::Arc};
 
 use tidegate_core::policy::{
-    CUSTOMER, DirectoryOutline, MAX_LABEL_BYTES, MAX_QUOTA, QUOTA_PREFIX, QuotaError, is_valid_date, spelled_as,
+    CUSTOMER, DirectoryOutline, MAX_LABEL_BYTES, MAX_QUOTA, QUOTA_PREFIX, QuotaError,
+    is_valid_date, spelled_as,
 };
 use tidegate_text::cell;
 
@@ -28,7 +29,9 @@ pub(super) enum HeaderError {
     NoKey(String),
     #[error("it has two columns named `{0}`: rename one")]
     Repeated(String),
-    #[error("policies use more than {MAX_COLUMNS} of its columns for attributes or for quotas: remove some")]
+    #[error(
+        "policies use more than {MAX_COLUMNS} of its columns for attributes or for quotas: remove some"
+    )]
     TooMany,
 }
 
@@ -41,19 +44,27 @@ pub(super) enum RowError {
     NotADigest,
     #[error("it has another number of cells than the header: put values with commas in quotes")]
     Misaligned,
-    #[error("`{0}` is longer than {MAX_CELL_BYTES} bytes, or has a line break, a NUL or a formula's error")]
+    #[error(
+        "`{0}` is longer than {MAX_CELL_BYTES} bytes, or has a line break, a NUL or a formula's error"
+    )]
     NotAValue(String),
-    #[error("`{0}` must be a date such as 2026-03-17, whose day cannot be taken for its month, a timestamp, or Unix seconds")]
+    #[error(
+        "`{0}` must be a date such as 2026-03-17, whose day cannot be taken for its month, a timestamp, or Unix seconds"
+    )]
     NotADate(String),
     #[error("`{0}` must be a whole number from 0 to {MAX_QUOTA}, such as 5000, or unlimited")]
     NotAQuota(String),
     #[error("`{0}`: {1}")]
     Uncountable(String, QuotaError),
-    #[error("it has no `{0}`, which its plan needs: give customers without a subscription a fixed date")]
+    #[error(
+        "it has no `{0}`, which its plan needs: give customers without a subscription a fixed date"
+    )]
     Undated(String),
     #[error("it repeats a key with other values: keep one row for each key")]
     RepeatedKey,
-    #[error("its customer has another tier, date or quota in an earlier row: make them agree, or leave one empty")]
+    #[error(
+        "its customer has another tier, date or quota in an earlier row: make them agree, or leave one empty"
+    )]
     Disagrees,
 }
 
@@ -92,14 +103,24 @@ pub(super) struct RowParser {
 
 impl RowParser {
     /// `known` has the columns of the rows in force.
-    pub(super) fn new(by: &str, header: &[&str], known: &Columns, needs: Arc<Needs>) -> Result<Self, HeaderError> {
+    pub(super) fn new(
+        by: &str,
+        header: &[&str],
+        known: &Columns,
+        needs: Arc<Needs>,
+    ) -> Result<Self, HeaderError> {
         let name_of = |heading: &str| match spelled_as(heading, [by].into_iter()) {
             name if name == by && (heading == by || !needs.names.contains(heading)) => Some(by),
             _ => needs.name_of(heading).filter(|name| !OF_REQUEST.contains(name)),
         };
-        let mut used: Vec<_> = header.iter().zip(0..).filter_map(|(heading, at)| Some((name_of(heading.trim())?, at))).collect();
+        let mut used: Vec<_> = header
+            .iter()
+            .zip(0..)
+            .filter_map(|(heading, at)| Some((name_of(heading.trim())?, at)))
+            .collect();
         used.sort_unstable();
-        let position = |wanted: &str| used.iter().find(|(name, _)| *name == wanted).map(|(_, at)| *at);
+        let position =
+            |wanted: &str| used.iter().find(|(name, _)| *name == wanted).map(|(_, at)| *at);
         // Without the key's column, the header may be a row, so no other error may come first.
         let key = position(by).ok_or_else(|| HeaderError::NoKey(by.into()))?;
         let customer = position(CUSTOMER).filter(|at| *at != key);
@@ -115,9 +136,16 @@ impl RowParser {
         }
         let mut fields = Vec::new();
         for &(name, at) in used.iter().filter(|(_, at)| *at != key) {
-            let role = if customer.is_some() && needs.is_term(name) { Role::Terms } else { Role::Key };
+            let role =
+                if customer.is_some() && needs.is_term(name) { Role::Terms } else { Role::Key };
             let id = columns.insert(name, role);
-            fields.push(Field { id, at, name: name.into(), role, is_date: needs.dates.contains(name) });
+            fields.push(Field {
+                id,
+                at,
+                name: name.into(),
+                role,
+                is_date: needs.dates.contains(name),
+            });
         }
         fields.sort_by_key(|field| field.id);
 
@@ -150,18 +178,24 @@ impl RowParser {
 
     fn standard_form<'a>(&self, field: &Field, value: &'a str) -> Result<Cow<'a, str>, RowError> {
         let name = || field.name.clone();
-        if value.len() > MAX_CELL_BYTES || value.contains(['\0', '\n', '\r']) || cell::is_formula_error(value) {
+        if value.len() > MAX_CELL_BYTES
+            || value.contains(['\0', '\n', '\r'])
+            || cell::is_formula_error(value)
+        {
             return Err(RowError::NotAValue(name()));
         }
         if field.is_date {
-            return Some(cell::date(value)).filter(|date| is_valid_date(date)).ok_or_else(|| RowError::NotADate(name()));
+            return Some(cell::date(value))
+                .filter(|date| is_valid_date(date))
+                .ok_or_else(|| RowError::NotADate(name()));
         }
 
         let Some(limit) = field.name.strip_prefix(QUOTA_PREFIX) else { return Ok(value.into()) };
         if value.eq_ignore_ascii_case("unlimited") {
             return Ok("unlimited".into());
         }
-        let units = cell::whole_number(value, self.commas_group).filter(|units| *units <= MAX_QUOTA);
+        let units =
+            cell::whole_number(value, self.commas_group).filter(|units| *units <= MAX_QUOTA);
         let units = units.ok_or_else(|| RowError::NotAQuota(name()))?;
         match self.needs.policies.quota_error(&self.outline, limit, units) {
             Some(error) => Err(RowError::Uncountable(name(), error)),

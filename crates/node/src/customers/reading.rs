@@ -136,8 +136,13 @@ impl Reading {
     }
 
     /// `commas_group` says that a comma in a number is no decimal mark.
-    pub(super) fn set_header(&mut self, header: &[&str], commas_group: bool) -> Result<(), SourceError> {
-        let parser = RowParser::new(&self.directory.by, header, &self.base.columns, Arc::clone(&self.needs));
+    pub(super) fn set_header(
+        &mut self,
+        header: &[&str],
+        commas_group: bool,
+    ) -> Result<(), SourceError> {
+        let parser =
+            RowParser::new(&self.directory.by, header, &self.base.columns, Arc::clone(&self.needs));
         let mut parser = parser.map_err(|error| SourceError::Wrong(error.to_string()))?;
         parser.commas_group = commas_group;
         match self.extent {
@@ -165,7 +170,9 @@ impl Reading {
 
     /// The row in force that has the key among these cells.
     pub(super) fn known_key(&self, cells: &[&str]) -> Option<Digest> {
-        self.directory.digest_of_cell(self.key_of(cells)).filter(|digest| self.base.keys.get(digest).is_some())
+        self.directory
+            .digest_of_cell(self.key_of(cells))
+            .filter(|digest| self.base.keys.get(digest).is_some())
     }
 
     /// Adds a row. `line` is its line in a file.
@@ -176,7 +183,9 @@ impl Reading {
         }
         self.rows += 1;
         if self.rows > MAX_ROWS {
-            return Err(SourceError::Wrong(format!("it has more than {MAX_ROWS} rows: leave out unused keys")));
+            return Err(SourceError::Wrong(format!(
+                "it has more than {MAX_ROWS} rows: leave out unused keys"
+            )));
         }
 
         let key = self.key_of(cells);
@@ -195,12 +204,22 @@ impl Reading {
         self.add_hashed(Ok(Some(key)), cells, || Place::Unknown);
     }
 
-    fn add_hashed(&mut self, key: Result<Option<Digest>, RowError>, cells: &[&str], place: impl Fn() -> Place) {
+    fn add_hashed(
+        &mut self,
+        key: Result<Option<Digest>, RowError>,
+        cells: &[&str],
+        place: impl Fn() -> Place,
+    ) {
         let parser = self.parser();
         // In a row with too many cells, the customer's may have moved.
-        let name = parser.customer.and_then(|at| cells.get(at)).filter(|_| cells.len() <= parser.headings.len());
+        let name = parser
+            .customer
+            .and_then(|at| cells.get(at))
+            .filter(|_| cells.len() <= parser.headings.len());
         let name = name.map(|name| cell::value(name));
-        let customer = name.filter(|name| !name.is_empty()).map(|name| self.directory.digest_of_customer(name));
+        let customer = name
+            .filter(|name| !name.is_empty())
+            .map(|name| self.directory.digest_of_customer(name));
         let known_key = key.as_ref().ok().copied().flatten();
         if !self.expected.is_empty() {
             known_key.iter().chain(&customer).for_each(|digest| _ = self.expected.remove(digest));
@@ -220,7 +239,9 @@ impl Reading {
             Err(RowError::Disagrees) => {}
             Err(_) => known_key.or(customer).iter().for_each(|key| self.spare(key)),
         }
-        customer.iter().for_each(|customer| self.customers.shard_mut(customer).flag(customer, Flag::Invalid));
+        customer
+            .iter()
+            .for_each(|customer| self.customers.shard_mut(customer).flag(customer, Flag::Invalid));
         result.inspect_err(|error| self.invalid.add(place, error)).ok();
     }
 
@@ -236,7 +257,9 @@ impl Reading {
         let parser = parser.as_ref().expect("the header comes first");
         parser.parse(cells, row)?;
         match (parser.missing_date(row), customer) {
-            (Some(date), Some(customer)) => _ = self.undated.entry(customer).or_insert_with(|| (place(), date)),
+            (Some(date), Some(customer)) => {
+                _ = self.undated.entry(customer).or_insert_with(|| (place(), date))
+            }
             (Some(date), None) => return Err(undated(parser, date)),
             (None, _) => {}
         }
@@ -266,8 +289,11 @@ impl Reading {
             // Only a key has attributes, so the other cells of rows without one do not matter.
             Some(earlier) if earlier == row.key || Some(key) == customer => {}
             Some(earlier) => {
-                let other = cells::cell(earlier, CUSTOMER_ID).map(|name| self.directory.digest_of_customer(name));
-                other.iter().for_each(|other| customers.shard_mut(other).flag(other, Flag::Invalid));
+                let other = cells::cell(earlier, CUSTOMER_ID)
+                    .map(|name| self.directory.digest_of_customer(name));
+                other
+                    .iter()
+                    .for_each(|other| customers.shard_mut(other).flag(other, Flag::Invalid));
                 return Err(RowError::RepeatedKey);
             }
         }
@@ -277,7 +303,9 @@ impl Reading {
     /// Keeps the last good version of a key's row, and the terms that this row may have given its customer.
     pub(super) fn spare(&mut self, key: &Digest) {
         self.keys.shard_mut(key).flag(key, Flag::Invalid);
-        if let Some(name) = self.base.keys.get(key).and_then(|row| cells::cell(row.text, CUSTOMER_ID)) {
+        if let Some(name) =
+            self.base.keys.get(key).and_then(|row| cells::cell(row.text, CUSTOMER_ID))
+        {
             let customer = self.directory.digest_of_customer(name);
             self.customers.shard_mut(&customer).flag(&customer, Flag::Invalid);
         }
@@ -289,7 +317,12 @@ impl Reading {
         undated_rows.sort_unstable_by_key(|(_, (place, _))| *place);
         for (customer, (place, date)) in undated_rows {
             let known = self.base.customers.get(&customer).filter(|_| partial.contains(&customer));
-            let mut texts = self.customers.shard(&customer).text(&customer).into_iter().chain(known.map(|row| row.text));
+            let mut texts = self
+                .customers
+                .shard(&customer)
+                .text(&customer)
+                .into_iter()
+                .chain(known.map(|row| row.text));
             if !texts.any(|text| cells::cell(text, date).is_some()) {
                 self.customers.shard_mut(&customer).flag(&customer, Flag::Invalid);
                 let error = undated(self.parser(), date);
@@ -303,13 +336,16 @@ impl Reading {
     pub(super) fn empty_error(&self) -> SourceError {
         SourceError::Wrong(match self.invalid.listed.first() {
             Some((place, error)) => format!("all its rows are invalid. In {place}, {error}"),
-            None => "it has no rows: check the query and row-level security, or add an unused key".into(),
+            None => "it has no rows: check the query and row-level security, or add an unused key"
+                .into(),
         })
     }
 }
 
 fn undated(parser: &RowParser, date: ColumnId) -> RowError {
-    RowError::Undated(parser.columns.get(date).map(|column| column.name.clone()).unwrap_or_default())
+    RowError::Undated(
+        parser.columns.get(date).map(|column| column.name.clone()).unwrap_or_default(),
+    )
 }
 
 fn place_of(key: &str, line: Option<u64>, is_digest: bool) -> Place {
@@ -317,7 +353,9 @@ fn place_of(key: &str, line: Option<u64>, is_digest: bool) -> Place {
         Some(line) => return Place::Line(line),
         None if key.is_empty() => None,
         None if is_digest => u32::from_str_radix(&key.trim_start_matches("\\x")[..8], 16).ok(),
-        None => digest(&SHA256, key.as_bytes()).as_ref().first_chunk().copied().map(u32::from_be_bytes),
+        None => {
+            digest(&SHA256, key.as_bytes()).as_ref().first_chunk().copied().map(u32::from_be_bytes)
+        }
     };
     hash.map_or(Place::Unknown, Place::Hash)
 }

@@ -24,7 +24,8 @@ pub(super) enum RowState {
 }
 
 impl RowState {
-    pub(super) const ALL: [Self; 4] = [Self::Good, Self::Provisional, Self::Held, Self::HeldRevocation];
+    pub(super) const ALL: [Self; 4] =
+        [Self::Good, Self::Provisional, Self::Held, Self::HeldRevocation];
 
     pub(super) const fn is_held(self) -> bool {
         matches!(self, Self::Held | Self::HeldRevocation)
@@ -73,7 +74,8 @@ impl<'a> FromIterator<Row<'a>> for Rows {
     fn from_iter<I: IntoIterator<Item = Row<'a>>>(rows: I) -> Self {
         let rows = Vec::from_iter(rows);
         let bytes = Vec::with_capacity(rows.iter().map(|row| HEAD_BYTES + row.text.len()).sum());
-        let mut all = Self { bytes, offsets: HashTable::with_capacity(rows.len()), keys: 0, held: 0 };
+        let mut all =
+            Self { bytes, offsets: HashTable::with_capacity(rows.len()), keys: 0, held: 0 };
         rows.into_iter().for_each(|row| all.push(row.digest, row.state, row.text));
         all
     }
@@ -93,7 +95,9 @@ impl Rows {
     #[inline]
     pub(super) fn all(&self, digest: Digest) -> impl Iterator<Item = Row<'_>> {
         let offsets = self.offsets.iter_hash(hash(&digest));
-        offsets.filter(move |at| self.bytes[**at as usize..].starts_with(&digest)).map(|at| self.row(*at))
+        offsets
+            .filter(move |at| self.bytes[**at as usize..].starts_with(&digest))
+            .map(|at| self.row(*at))
     }
 
     #[inline]
@@ -108,7 +112,12 @@ impl Rows {
             self.bytes[at as usize..].split_first_chunk().expect("a row starts here");
         let (&[state, low, high], rest) = rest.split_first_chunk().expect("a row has a head");
         let text = str::from_utf8(&rest[..usize::from(u16::from_le_bytes([low, high]))]);
-        Row { at, digest, state: RowState::ALL[usize::from(state)], text: text.expect("it was pushed as text") }
+        Row {
+            at,
+            digest,
+            state: RowState::ALL[usize::from(state)],
+            text: text.expect("it was pushed as text"),
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Row<'_>> {

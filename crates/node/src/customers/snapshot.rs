@@ -65,7 +65,13 @@ impl Table {
                 (Some(before), Some(after)) => !before.is_like(after),
                 (before, after) => before.is_some() != after.is_some(),
             };
-            Arc::new(newer.iter().filter(is_changed).chain(older.iter().filter(|row| !is_changed(row))).collect())
+            Arc::new(
+                newer
+                    .iter()
+                    .filter(is_changed)
+                    .chain(older.iter().filter(|row| !is_changed(row)))
+                    .collect(),
+            )
         };
         Self(self.0.iter().zip(&older.0).zip(&newer.0).map(merge).collect())
     }
@@ -100,7 +106,11 @@ impl Snapshot {
     }
 
     /// The former versions of a row that have not expired.
-    pub(super) fn versions(&self, digest: &Digest, now: u64) -> impl Iterator<Item = Row<'_>> + use<'_> {
+    pub(super) fn versions(
+        &self,
+        digest: &Digest,
+        now: u64,
+    ) -> impl Iterator<Item = Row<'_>> + use<'_> {
         self.former.shard(digest).all(*digest).filter(move |row| !has_expired(*row, now))
     }
 }
@@ -129,10 +139,12 @@ impl Retired {
             if new.len() == 0 && !(sweeps && known.iter().any(|row| has_expired(row, now))) {
                 return Arc::clone(known);
             }
-            let mut rows: Vec<_> = new.iter().chain(known.iter().filter(|row| !has_expired(*row, now))).collect();
+            let mut rows: Vec<_> =
+                new.iter().chain(known.iter().filter(|row| !has_expired(*row, now))).collect();
             rows.sort_by_cached_key(|row| (row.digest, Reverse(replaced_at(*row))));
             let versions = rows.chunk_by(|one, next| one.digest == next.digest);
-            let mut rows: Vec<_> = versions.flat_map(|all| all.iter().copied().take(MAX_VERSIONS)).collect();
+            let mut rows: Vec<_> =
+                versions.flat_map(|all| all.iter().copied().take(MAX_VERSIONS)).collect();
             rows.sort_by_cached_key(|row| Reverse(replaced_at(*row)));
             Arc::new(rows.into_iter().take(MAX_FORMER_ROWS).collect())
         };

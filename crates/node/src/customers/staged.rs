@@ -47,7 +47,8 @@ impl StagedShard {
     }
 
     pub(super) fn set(&mut self, digest: &Digest, text: &str) {
-        let same = self.base.get(digest).filter(|row| (row.state, row.text) == (RowState::Good, text));
+        let same =
+            self.base.get(digest).filter(|row| (row.state, row.text) == (RowState::Good, text));
         match same.map(|row| row.at as usize / HEAD_BYTES) {
             Some(index) if self.changed.get(digest).is_none() => {
                 self.confirmed.resize(self.base.bytes().len() / HEAD_BYTES, false);
@@ -68,7 +69,9 @@ impl StagedShard {
 
     /// Whether the read certainly leaves the shard as it is. A read that `is_full` removes the rows that it lacks.
     pub(super) fn is_unchanged(&self, is_full: bool) -> bool {
-        self.changed.len() == 0 && self.flags.is_empty() && (!is_full || self.confirmed_count == self.base.len())
+        self.changed.len() == 0
+            && self.flags.is_empty()
+            && (!is_full || self.confirmed_count == self.base.len())
     }
 }
 

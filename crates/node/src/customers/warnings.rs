@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use tidegate_core::policy::{CUSTOMER, DirectoryOutline, Policy, PolicySet, QUOTA_PREFIX, resembled_column};
+use tidegate_core::policy::{
+    CUSTOMER, DirectoryOutline, Policy, PolicySet, QUOTA_PREFIX, resembled_column,
+};
 use tidegate_system::sanitize::sanitize;
 
 use super::{
@@ -31,8 +33,13 @@ impl Samples {
         let conditions = policies.policies.iter().flat_map(|policy| policy.conditions());
         let compared: BTreeSet<_> = conditions.map(|one| &*one.attribute).chain(["tier"]).collect();
         // Applications may name customers that have no row.
-        let sampled = columns.used().filter(|it| compared.contains(&*it.name) && it.name != CUSTOMER);
-        Self(sampled.map(|it| Sample { id: it.id, name: it.name.clone(), values: BTreeSet::new() }).collect())
+        let sampled =
+            columns.used().filter(|it| compared.contains(&*it.name) && it.name != CUSTOMER);
+        Self(
+            sampled
+                .map(|it| Sample { id: it.id, name: it.name.clone(), values: BTreeSet::new() })
+                .collect(),
+        )
     }
 
     pub(super) fn add(&mut self, row: &ParsedRow) {
@@ -49,7 +56,12 @@ impl Samples {
     }
 }
 
-pub(super) fn of(needs: &Needs, outline: &DirectoryOutline, headings: &[String], samples: &Samples) -> Vec<String> {
+pub(super) fn of(
+    needs: &Needs,
+    outline: &DirectoryOutline,
+    headings: &[String],
+    samples: &Samples,
+) -> Vec<String> {
     let policies = &*needs.policies;
     let all = missing_columns(policies, outline)
         .chain(ignored_headings(needs, outline, headings))
@@ -61,7 +73,10 @@ pub(super) fn of(needs: &Needs, outline: &DirectoryOutline, headings: &[String],
     all.filter(|warning| seen.insert(warning.clone())).take(MAX_WARNINGS).collect()
 }
 
-fn missing_columns<'a>(policies: &'a PolicySet, outline: &'a DirectoryOutline) -> impl Iterator<Item = String> + 'a {
+fn missing_columns<'a>(
+    policies: &'a PolicySet,
+    outline: &'a DirectoryOutline,
+) -> impl Iterator<Item = String> + 'a {
     policies.policies.iter().flat_map(move |policy| {
         let is_keyed_by_customer = policy.key.first().is_some_and(|names| names.iter().any(|name| **name == *CUSTOMER));
         let dates = policy.limits.iter().filter_map(|limit| limit.anchor.as_deref());
@@ -77,14 +92,22 @@ fn missing_columns<'a>(policies: &'a PolicySet, outline: &'a DirectoryOutline) -
     })
 }
 
-fn ignored_headings<'a>(needs: &'a Needs, outline: &'a DirectoryOutline, headings: &'a [String]) -> impl Iterator<Item = String> + 'a {
+fn ignored_headings<'a>(
+    needs: &'a Needs,
+    outline: &'a DirectoryOutline,
+    headings: &'a [String],
+) -> impl Iterator<Item = String> + 'a {
     let is_absent = |name: &&str| {
-        let has_quota = name.strip_prefix(QUOTA_PREFIX).is_some_and(|limit| outline.limits.iter().any(|it| it == limit));
+        let has_quota = name
+            .strip_prefix(QUOTA_PREFIX)
+            .is_some_and(|limit| outline.limits.iter().any(|it| it == limit));
         !(outline.adds(name) || has_quota || *name == outline.by || OF_REQUEST.contains(name))
     };
     let absent: Vec<_> = needs.names.iter().map(String::as_str).filter(is_absent).collect();
     let governed = needs.policies.policies.iter().filter(|policy| outline.governs(policy));
-    let sets_quota = move |limit: &str| governed.clone().flat_map(|it| &it.limits).any(|it| it.is_known_as(limit));
+    let sets_quota = move |limit: &str| {
+        governed.clone().flat_map(|it| &it.limits).any(|it| it.is_known_as(limit))
+    };
 
     headings.iter().filter_map(move |heading| {
         let name = needs.name_of(heading);
@@ -101,12 +124,19 @@ fn ignored_headings<'a>(needs: &'a Needs, outline: &'a DirectoryOutline, heading
     })
 }
 
-fn unknown_tiers<'a>(policies: &'a PolicySet, outline: &'a DirectoryOutline, samples: &'a Samples) -> impl Iterator<Item = String> + 'a {
+fn unknown_tiers<'a>(
+    policies: &'a PolicySet,
+    outline: &'a DirectoryOutline,
+    samples: &'a Samples,
+) -> impl Iterator<Item = String> + 'a {
     let of_policy = move |policy: &Policy| {
         let tiers = samples.values("tier")?.iter();
-        let unknown: Vec<_> = tiers.filter_map(|tier| policies.unknown_tier(policy, &[("tier", tier)])).collect();
+        let unknown: Vec<_> =
+            tiers.filter_map(|tier| policies.unknown_tier(policy, &[("tier", tier)])).collect();
         let similar = unknown.iter().find_map(|tier| policy.tier_like(tier));
-        let hint = similar.map(|name| format!(", such as another spelling of \"{name}\"")).unwrap_or_default();
+        let hint = similar
+            .map(|name| format!(", such as another spelling of \"{name}\""))
+            .unwrap_or_default();
         (!unknown.is_empty()).then(|| {
             format!(
                 "the customer directory has tiers that policy \"{}\" lacks, {} in total{hint}, so those customers get its \
@@ -116,10 +146,17 @@ fn unknown_tiers<'a>(policies: &'a PolicySet, outline: &'a DirectoryOutline, sam
             )
         })
     };
-    policies.policies.iter().filter(|policy| outline.governs(policy)).filter_map(move |policy| of_policy(policy))
+    policies
+        .policies
+        .iter()
+        .filter(|policy| outline.governs(policy))
+        .filter_map(move |policy| of_policy(policy))
 }
 
-fn unsatisfied_conditions<'a>(policies: &'a PolicySet, samples: &'a Samples) -> impl Iterator<Item = String> + 'a {
+fn unsatisfied_conditions<'a>(
+    policies: &'a PolicySet,
+    samples: &'a Samples,
+) -> impl Iterator<Item = String> + 'a {
     policies.policies.iter().flat_map(move |policy| {
         policy.conditions().filter(|condition| !condition.negated).filter_map(move |condition| {
             let name = &*condition.attribute;
@@ -139,7 +176,10 @@ fn unsatisfied_conditions<'a>(policies: &'a PolicySet, samples: &'a Samples) -> 
 }
 
 /// Warns if a gateway names customers in a header that nobody has declared trustworthy.
-pub fn ignored_customer_header(outline: &DirectoryOutline, identity: &IdentityConfig) -> Option<String> {
+pub fn ignored_customer_header(
+    outline: &DirectoryOutline,
+    identity: &IdentityConfig,
+) -> Option<String> {
     let is_read = identity.headers.iter().any(|header| header.attribute == CUSTOMER);
     (is_read && outline.adds(CUSTOMER) && !identity.trusted_attributes.iter().any(|name| name == CUSTOMER)).then(|| {
         "`identity.headers.customer` names no customer, because a visitor may have set that header: if your gateway \

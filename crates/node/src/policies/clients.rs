@@ -50,7 +50,7 @@ impl ClientTable {
         let nullable = [Some(tier), Some(quotas), csv.column("until")?, csv.column("anchor")?];
 
         let mut rows = RowTable::default();
-        while let Some(CsvRow { line, fields }) = csv.next_row()? {
+        while let Some(CsvRow { line, fields, .. }) = csv.next_row()? {
             if fields.len() != width {
                 return Err(CsvError::Misaligned(line));
             }
@@ -201,7 +201,7 @@ plan,b,,"{""cap"": 6}""#;
         assert_eq!(quotas(&set, "trial", "huge"), [99, 7]);
         assert_eq!(quotas(&set, "blocked", ""), [0, 7]);
         let explained = set.explain(&[("tenant", "trial")]);
-        assert_eq!(explained[0].limits[1].applied.unwrap().quota, 7);
+        assert_eq!(explained[0].limits[1].applied.as_ref().unwrap().quota, 7);
     }
 
     #[test]

@@ -14,7 +14,10 @@ use super::{
     parts::{listener_tls, token_verifier},
     policies,
 };
-use crate::{config::{CustomerSource, NodeConfig}, customers::cache};
+use crate::{
+    config::{CustomerSource, NodeConfig},
+    customers::cache,
+};
 
 /// Validates the files that `config` references, without opening connections or writing anything.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {
@@ -46,7 +49,8 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     {
         errors.extend(missing_directory("store.snapshot", &snapshot.path));
     }
-    let has_copy = config.limiter.state_dir.path().is_some_and(|path| path.join(cache::FILE).is_file());
+    let has_copy =
+        config.limiter.state_dir.path().is_some_and(|path| path.join(cache::FILE).is_file());
     if let Some(CustomerSource::File(path)) = config.customers.as_ref().map(|it| &it.source)
         // A start would use the copy, and report the source.
         && !has_copy

@@ -117,7 +117,8 @@ impl Server {
             let first = InitialPolicies::load(&own, &config).await?;
             source = Some((own, first));
         }
-        let newest = source.as_ref().map(|(_, first)| Arc::clone(&first.state.rollout.newest().set));
+        let newest =
+            source.as_ref().map(|(_, first)| Arc::clone(&first.state.rollout.newest().set));
         let customers = NodeCustomers::load(&config, newest.unwrap_or_default());
         let policies = source.as_mut().map(|(own, first)| {
             first.state.directory = customers.as_ref().and_then(|it| it.directory.outline());
@@ -177,7 +178,14 @@ impl Server {
             gate: CallerGate::new(control()),
             listeners: Listeners::new(&config.listen),
             policies: source.map(|(own, first)| {
-                NodePolicies::new(own, config.clone(), first, control(), tasks.fleet().clone(), customers.clone())
+                NodePolicies::new(
+                    own,
+                    config.clone(),
+                    first,
+                    control(),
+                    tasks.fleet().clone(),
+                    customers.clone(),
+                )
             }),
             customers,
             descriptors: NodeDescriptors::new(config.clone(), control()),

@@ -233,8 +233,7 @@ impl NodePolicies {
     pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
         let state = self.state();
         let ignored = state.ignored_rows_text();
-        let PolicyState { rollout, outage, cache_error, row_cache_error, .. } =
-            state;
+        let PolicyState { rollout, outage, cache_error, row_cache_error, .. } = state;
         let outage = outage.map(|reason| format!("{reason}. The last good policies stay in force"));
         let premature = rollout.is_premature.then(|| {
             "this node has started without its cache, and enforces policies that other nodes have not released. Stop \
@@ -299,8 +298,10 @@ impl NodePolicies {
         }
 
         // As a task, so that a runtime that shuts down cancels it and releases this thread.
-        let (runtime, in_force, set) = (Handle::current(), self.control.limiter().policies(), Arc::clone(&new.set));
-        let _ = runtime.block_on(runtime.spawn(async move { customers.prepare_for(in_force, set).await }));
+        let (runtime, in_force, set) =
+            (Handle::current(), self.control.limiter().policies(), Arc::clone(&new.set));
+        let _ = runtime
+            .block_on(runtime.spawn(async move { customers.prepare_for(in_force, set).await }));
         Ok(())
     }
 

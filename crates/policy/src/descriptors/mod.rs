@@ -5,7 +5,10 @@
 //! window
 //! are one [`Limit`] with several quotas, and the descriptor's entries are the caller.
 
-use alloc::{collections::BTreeSet, boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
+use alloc::{
+    boxed::Box, collections::BTreeMap, collections::BTreeSet, format, string::String, sync::Arc,
+    vec::Vec,
+};
 
 use super::{
     Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Policy, PolicyDefinition, Scope,
@@ -95,7 +98,9 @@ impl Descriptors {
     pub(crate) fn keys(&self) -> BTreeSet<&str> {
         let mut keys = BTreeSet::new();
         for domain in &self.domains {
-            domain.root.visit(&mut Vec::new(), &mut |path| keys.extend(path.last().map(|node| &*node.key)));
+            domain.root.visit(&mut Vec::new(), &mut |path| {
+                keys.extend(path.last().map(|node| &*node.key))
+            });
         }
         keys
     }

@@ -212,7 +212,7 @@ impl Recording {
             .map_err(|reason| vec![format!("line {}: {reason}", csv.header_line())])?;
         let mut reader = RecordingReader::new(regions);
         let mut errors = Vec::new();
-        while let Some(CsvRow { line: n, fields }) = csv.next_row().map_err(unreadable)? {
+        while let Some(CsvRow { line: n, fields, .. }) = csv.next_row().map_err(unreadable)? {
             if let Err(reason) = reader.take(&columns, &fields) {
                 errors.push(format!("line {n}: {reason}"));
                 if errors.len() == MAX_ERRORS_SHOWN {

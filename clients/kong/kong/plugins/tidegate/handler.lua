@@ -7,8 +7,8 @@ local request = require("kong.plugins.tidegate.request")
 local Tidegate = { PRIORITY = 900, VERSION = "0.6.0" }
 
 local STORE_FAILURES = { store_unavailable = true, store_recovering = true, overload = true }
--- INVALID_ARGUMENT, RESOURCE_EXHAUSTED and UNAVAILABLE.
-local GRPC_CODES = { [400] = "3", [429] = "8", [503] = "14" }
+-- INVALID_ARGUMENT, UNAUTHENTICATED, RESOURCE_EXHAUSTED and UNAVAILABLE.
+local GRPC_CODES = { [400] = "3", [401] = "16", [429] = "8", [503] = "14" }
 local GRPC_INTERNAL = "13"
 local LOG_INTERVAL_SECONDS = 10
 local PROBLEM_JSON = "application/problem+json"
@@ -116,6 +116,11 @@ function Tidegate:access(conf)
         forwarded[name] = headers[name:lower()]
     end
     kong.ctx.plugin.headers = forwarded
+
+    if reason == "unknown_key" then
+        local challenge = { ["WWW-Authenticate"] = headers["www-authenticate"], ["X-Request-ID"] = request.id() }
+        return reject(401, "Unknown API key", headers["tidegate-problem"], challenge, pushback_ms)
+    end
 
     if denied then
         local message = reason and "API rate limit exceeded" or "The rate limiter rejected the request as invalid"

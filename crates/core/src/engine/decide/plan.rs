@@ -82,8 +82,10 @@ impl<L: LockFamily> Engine<L> {
             let skips_slots = purpose == Purpose::Report;
             !(skips_slots && plan.limit().algorithm == Algorithm::Concurrency)
         })?;
-        let mut pending =
-            PendingCheck { reserve: options.reserve, ..PendingCheck::new(purpose, [first].into(), now) };
+        let mut pending = PendingCheck {
+            reserve: options.reserve,
+            ..PendingCheck::new(purpose, [first].into(), now)
+        };
         let key = idempotency_of(name, Micros::ZERO, 0, secret, subjects, options, &pending);
 
         (pending.purpose, pending.idempotency) = (Purpose::Usage, Some(key));

@@ -247,8 +247,10 @@ impl Fleet {
         limit: &Limit,
         rows: &mut [Result<Target<'_>, RowError>],
     ) -> Result<(), QueryError> {
-        let unlisted: Vec<_> = rows.iter_mut().filter(|row| row.as_ref().is_ok_and(|it| it.is_unlisted)).collect();
-        let records: Vec<_> = unlisted.iter().flat_map(|row| row.as_ref()).map(|target| target.record).collect();
+        let unlisted: Vec<_> =
+            rows.iter_mut().filter(|row| row.as_ref().is_ok_and(|it| it.is_unlisted)).collect();
+        let records: Vec<_> =
+            unlisted.iter().flat_map(|row| row.as_ref()).map(|target| target.record).collect();
         if records.is_empty() {
             return Ok(());
         }

@@ -1,6 +1,9 @@
 //! Validates a row, and resolves it to a caller, a window and a quota.
 
-use std::{borrow::Cow, collections::{BTreeMap, BTreeSet}};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
@@ -153,7 +156,9 @@ pub(super) enum RowError {
     SumMismatch,
     #[error("the limit is regional, and there is no region `{region}`: change it to one of {}", known.join(", "))]
     UnknownRegion { region: String, known: Vec<String> },
-    #[error("nothing uses column `{name}`, and there is no column `{similar}`: rename it to that, or remove it")]
+    #[error(
+        "nothing uses column `{name}`, and there is no column `{similar}`: rename it to that, or remove it"
+    )]
     MisnamedColumn { name: String, similar: String },
     #[error(
         "neither the customer directory nor the store knows this customer with this billing day: correct the row, or \
@@ -315,7 +320,9 @@ impl Resolver<'_> {
         let directory = self.directory.filter(|_| row.is_migration());
         let terms = directory.and_then(|directory| directory.terms_of(&attributes));
         let mut is_unlisted = terms.is_none()
-            && directory.and_then(CustomerDirectory::outline).is_some_and(|it| it.should_list(self.policy, &attributes));
+            && directory
+                .and_then(CustomerDirectory::outline)
+                .is_some_and(|it| it.should_list(self.policy, &attributes));
         if let Some(terms) = &terms {
             is_unlisted = !self.add_terms(&mut attributes, &borrowed(terms));
             contract = contract.filter(|_| !self.policy.has_column_for(self.limit));
@@ -372,7 +379,9 @@ impl Resolver<'_> {
         let at = attributes.iter().position(|(name, _)| *name == column);
         match at.map(|at| attributes.remove(at).1.trim()) {
             None | Some("") => Ok(None),
-            Some(text) if text.eq_ignore_ascii_case("unlimited") => Ok(Some(CallerQuota::Unlimited)),
+            Some(text) if text.eq_ignore_ascii_case("unlimited") => {
+                Ok(Some(CallerQuota::Unlimited))
+            }
             Some(text) => match cell::whole_number(text, false) {
                 Some(units @ ..=MAX_QUOTA) => Ok(Some(CallerQuota::Units(units))),
                 _ => Err(RowError::InvalidContract { column }),
@@ -467,34 +476,53 @@ impl Resolver<'_> {
         let policy = self.policy;
         let matched = policy.conditions().map(|condition| &*condition.attribute);
         let tier = (!policy.tiers.is_empty()).then_some("tier");
-        let key = self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
+        let key =
+            self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
         let names = policy.column_names().chain(matched).chain(tier).map(str::to_owned);
         names.chain(key).chain([self.contract_column()]).collect()
     }
 
     /// Other columns than the `known` ones are ignored, unless they look like one that is missing.
-    fn check_columns(&self, attributes: &Attributes<'_>, known: &BTreeSet<String>) -> Result<(), RowError> {
+    fn check_columns(
+        &self,
+        attributes: &Attributes<'_>,
+        known: &BTreeSet<String>,
+    ) -> Result<(), RowError> {
         let mut seen = BTreeSet::new();
         if let Some((name, _)) = attributes.iter().find(|(name, _)| !seen.insert(*name)) {
             return Err(RowError::RepeatedColumn { name: (*name).to_owned() });
         }
 
         // A file that names customers needs no keys.
-        let by = self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
-        let is_missing = |name: &&String| !seen.contains(name.as_str()) && Some(*name) != by.as_ref();
+        let by =
+            self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
+        let is_missing =
+            |name: &&String| !seen.contains(name.as_str()) && Some(*name) != by.as_ref();
         let missing: Vec<_> = known.iter().filter(is_missing).map(String::as_str).collect();
         let mut unused = seen.iter().filter(|name| !known.contains(**name));
         match unused.find_map(|name| Some((name, resembled_column(name, &missing)?))) {
-            Some((name, similar)) => Err(RowError::MisnamedColumn { name: (*name).into(), similar: similar.into() }),
+            Some((name, similar)) => {
+                Err(RowError::MisnamedColumn { name: (*name).into(), similar: similar.into() })
+            }
             None => Ok(()),
         }
     }
 
     /// Puts the directory's terms in place of a row's own, except for its billing date. Returns whether they agree on that.
-    fn add_terms<'r>(&self, attributes: &mut Vec<(&'r str, &'r str)>, terms: &Attributes<'r>) -> bool {
+    fn add_terms<'r>(
+        &self,
+        attributes: &mut Vec<(&'r str, &'r str)>,
+        terms: &Attributes<'r>,
+    ) -> bool {
         let listed = self.policy.anchor_of(self.limit, terms);
-        let date = self.limit.anchor.as_deref().filter(|name| attribute(attributes, name).is_some_and(|it| !it.is_empty()));
-        let agrees = date.is_none() || listed.is_none() || listed == self.policy.anchor_of(self.limit, attributes);
+        let date = self
+            .limit
+            .anchor
+            .as_deref()
+            .filter(|name| attribute(attributes, name).is_some_and(|it| !it.is_empty()));
+        let agrees = date.is_none()
+            || listed.is_none()
+            || listed == self.policy.anchor_of(self.limit, attributes);
 
         for &(name, value) in terms.iter().filter(|(name, _)| Some(*name) != date) {
             attributes.retain(|(own, _)| *own != name);

@@ -35,6 +35,7 @@ fn resolve(limit: &str, row: Value) -> Result<(MatchedBy, Option<Anchor>, bool),
         policy,
         limit,
         regions: &["eu".into()],
+        directory: None,
         secret: SECRET,
         now: NOW,
     };

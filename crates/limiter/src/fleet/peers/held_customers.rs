@@ -36,8 +36,12 @@ impl Fleet {
     /// Accepts the changes that the nodes' customer directories have held back so far.
     pub async fn accept_held_customers(&self) -> AcceptedChanges {
         let query = RegionQuery::RegionAcceptCustomers;
-        let responses = self.gather::<AcceptedChanges>(&self.regions(), &query, REGION_TIMEOUT).await;
-        let missing = AcceptedChanges { missing_regions: responses.missing_regions(), ..AcceptedChanges::default() };
+        let responses =
+            self.gather::<AcceptedChanges>(&self.regions(), &query, REGION_TIMEOUT).await;
+        let missing = AcceptedChanges {
+            missing_regions: responses.missing_regions(),
+            ..AcceptedChanges::default()
+        };
         responses.responded.into_iter().map(|(_, one)| one).fold(missing, AcceptedChanges::add)
     }
 

@@ -50,7 +50,9 @@ impl Limiter {
         subjects: &[CheckSubject<'_>],
         now: MonoTime,
     ) {
-        let is_same = |a: &LimitVerdict, b: &LimitVerdict| ptr::eq(a.policy.underlying(), b.policy.underlying());
+        let is_same = |a: &LimitVerdict, b: &LimitVerdict| {
+            ptr::eq(a.policy.underlying(), b.policy.underlying())
+        };
         for (verdicts, seen) in [(&decision.limits, &[][..]), (&decision.hidden, &decision.limits)]
         {
             let is_new = |own: &&[LimitVerdict]| !seen.iter().any(|other| is_same(other, &own[0]));
@@ -101,7 +103,8 @@ impl Limiter {
         let policy = verdict.policy.underlying();
         let subject = subjects.get(verdict.subjects.first().copied().unwrap_or(0));
         // If a tier's quota was applied, the tier is known.
-        let Some(subject) = subject.filter(|_| verdict.policy.tier_of(verdict.index).is_empty()) else {
+        let Some(subject) = subject.filter(|_| verdict.policy.tier_of(verdict.index).is_empty())
+        else {
             return;
         };
         let Some(name) = inner.policies.load().unknown_tier(policy, subject.attributes) else {

@@ -312,8 +312,10 @@ impl Baseline {
         decision: &Decision,
     ) -> Option<Self> {
         // Policies outside the canary decide the same way in both versions.
-        let mut is_denied =
-            decision.limits.iter().any(|verdict| denies(verdict) && !verdict.policy.underlying().is_in_canary());
+        let mut is_denied = decision
+            .limits
+            .iter()
+            .any(|verdict| denies(verdict) && !verdict.policy.underlying().is_in_canary());
         let mut undecided = Vec::new();
         let mut is_changed = false;
 

@@ -433,7 +433,12 @@ impl RateLimiter for Limiter {
         }
     }
 
-    async fn first_attempt_age(&self, request: CheckRequest<'_>, purpose: Purpose, at_least: Duration) -> Option<Duration> {
+    async fn first_attempt_age(
+        &self,
+        request: CheckRequest<'_>,
+        purpose: Purpose,
+        at_least: Duration,
+    ) -> Option<Duration> {
         self.find_attempt(request, purpose, at_least).await
     }
 

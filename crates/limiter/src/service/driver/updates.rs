@@ -35,8 +35,7 @@ impl Limiter {
         self.record_callers(&response.decision, &[subject], false, ended);
         self.wait_for_labels([&response.decision], ended, inner.deadline).await;
         // The usage has happened, so it is charged. But adapters also use the response to decide a request.
-        if let Some(denial) =
-            Decision::before_limits(&policies, &[subject], || self.cluster_time())
+        if let Some(denial) = Decision::before_limits(&policies, &[subject], || self.cluster_time())
         {
             let degraded = response.decision.degraded;
             response.decision = denial;

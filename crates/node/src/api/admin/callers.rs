@@ -18,8 +18,9 @@ use serde_json::json;
 use tidegate_core::policy::{MAX_LABEL_BYTES, split_credential};
 use tidegate_limiter::{
     fleet::{
-        AcceptedChanges, CallerUse, Export, ExportOptions, ExportRow, ExportWindow, Fleet, FleetStatus, FreedMemory,
-        LimitChoice, MAX_TOP, QueryError, RegionChange, RegionsReport, SearchResult, TopCallers,
+        AcceptedChanges, CallerUse, Export, ExportOptions, ExportRow, ExportWindow, Fleet,
+        FleetStatus, FreedMemory, LimitChoice, MAX_TOP, QueryError, RegionChange, RegionsReport,
+        SearchResult, TopCallers,
     },
     internal::{CallerId, RankBy},
 };
@@ -145,7 +146,10 @@ async fn change_regions(
     post, path = "/v1/customers/accept", tag = "operators", security(("operator" = [])),
     responses((status = 200, description = "How much was held back.", body = AcceptedChanges)),
 )]
-async fn accept_customers(State(fleet): State<Fleet>, Extension(actor): Extension<Actor>) -> Response {
+async fn accept_customers(
+    State(fleet): State<Fleet>,
+    Extension(actor): Extension<Actor>,
+) -> Response {
     actor.record(&AuditEvent::new("accept_customers"));
     response::json(StatusCode::OK, &fleet.accept_held_customers().await)
 }

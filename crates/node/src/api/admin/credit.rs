@@ -100,7 +100,8 @@ pub(super) async fn credit(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let (idempotency_key, body) = key_and_body(request).await?;
-    let CreditRequest { name, id, attributes, policy, limit, region, amount, force } = parse_body(&body)?;
+    let CreditRequest { name, id, attributes, policy, limit, region, amount, force } =
+        parse_body(&body)?;
     if !(1..=MAX_QUOTA).contains(&amount) {
         return Err(HttpProblem::field("amount", format!("expected 1 to {MAX_QUOTA}")));
     }
@@ -115,8 +116,7 @@ pub(super) async fn credit(
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };
-    let mut targets =
-        resolver.targets(named.selector(&attributes)?).await?;
+    let mut targets = resolver.targets(named.selector(&attributes)?).await?;
 
     // Burst limits cannot be credited, so they do not make the request ambiguous.
     if targets.iter().any(|(_, limit)| limit.algorithm == Algorithm::FixedWindow) {
@@ -159,10 +159,16 @@ pub(super) async fn credit(
 }
 
 /// Fails if neither the directory nor the store knows the caller with this billing day, since a credit cannot be revoked.
-async fn require_known(fleet: &Fleet, customers: &Customers, (caller, limit): &Target<'_>) -> Result<(), HttpProblem> {
+async fn require_known(
+    fleet: &Fleet,
+    customers: &Customers,
+    (caller, limit): &Target<'_>,
+) -> Result<(), HttpProblem> {
     let attributes = caller.known_attributes();
     let outline = customers.0.as_ref().and_then(|directory| directory.outline());
-    if !outline.is_some_and(|it| it.should_list(caller.policy, &attributes)) || caller.is_stored(limit) {
+    if !outline.is_some_and(|it| it.should_list(caller.policy, &attributes))
+        || caller.is_stored(limit)
+    {
         return Ok(());
     }
     let row = customers.find(&attributes);

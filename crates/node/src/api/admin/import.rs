@@ -2,7 +2,9 @@
 
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-use tidegate_limiter::fleet::{Fleet, ImportOptions, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS};
+use tidegate_limiter::fleet::{
+    Fleet, ImportOptions, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS,
+};
 use tidegate_listener::{body::MAX_BATCH_BYTES, problem::HttpProblem, response};
 use utoipa::ToSchema;
 

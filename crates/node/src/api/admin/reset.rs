@@ -12,8 +12,7 @@ use super::{
     Admin, AdminState,
     json_body::JsonBody,
     selector::{
-        Labels, NamedCaller, Resolver, Target, audit_event, request_limits,
-        require_one_period,
+        Labels, NamedCaller, Resolver, Target, audit_event, request_limits, require_one_period,
     },
 };
 use crate::{
@@ -122,8 +121,7 @@ pub(super) async fn reset(
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };
-    let selected =
-        resolver.limits(named.selector(&attributes)?).await?;
+    let selected = resolver.limits(named.selector(&attributes)?).await?;
     let mut names: Vec<_> = selected.iter().map(|(caller, _)| &*caller.policy.name).collect();
     names.dedup();
 

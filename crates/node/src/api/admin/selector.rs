@@ -7,7 +7,8 @@ use futures_util::future::{join_all, try_join_all};
 use tidegate_core::{
     ids::Secret,
     policy::{
-        API_KEY, Attributes, CUSTOMER, Limit, MAX_LABEL_BYTES, QUOTA_PREFIX, credential_forms, Lookup, PolicyExplanation, PolicySet, RequestLimit, attribute,
+        API_KEY, Attributes, CUSTOMER, Limit, Lookup, MAX_LABEL_BYTES, PolicyExplanation,
+        PolicySet, QUOTA_PREFIX, RequestLimit, attribute, credential_forms,
     },
 };
 use tidegate_limiter::{
@@ -74,7 +75,9 @@ impl NamedCaller {
     pub(super) fn attributes(&self, policies: &PolicySet) -> Vec<(&str, &str)> {
         let mut attributes = as_attributes(&self.given);
         self.row.add_to(&mut attributes);
-        for (name, date) in self.given.iter().filter(|(name, _)| policies.billing_dates().any(|date| date == *name)) {
+        for (name, date) in
+            self.given.iter().filter(|(name, _)| policies.billing_dates().any(|date| date == *name))
+        {
             attributes.retain(|(own, _)| own != name);
             attributes.push((name, date));
         }
@@ -82,17 +85,27 @@ impl NamedCaller {
     }
 
     /// `attributes` are the result of [`attributes`](Self::attributes).
-    pub(super) fn selector<'a>(&'a self, attributes: &'a Attributes<'a>) -> Result<Selector<'a>, HttpProblem> {
+    pub(super) fn selector<'a>(
+        &'a self,
+        attributes: &'a Attributes<'a>,
+    ) -> Result<Selector<'a>, HttpProblem> {
         if self.given.len() > MAX_ATTRIBUTES {
-            return Err(HttpProblem::field("attributes", format!("expected at most {MAX_ATTRIBUTES}")));
+            return Err(HttpProblem::field(
+                "attributes",
+                format!("expected at most {MAX_ATTRIBUTES}"),
+            ));
         }
         match (&self.name, &self.id, attributes) {
             (None, None, _) => Ok(Selector::Attributes(attributes)),
             (Some(name), None, []) => Ok(Selector::Name(name)),
-            (None, Some(id), []) => {
-                id.parse::<CallerId>().map(Selector::Id).map_err(|error| HttpProblem::field("id", error.to_string()))
-            }
-            _ => Err(HttpProblem::field("body", "expected only one of `name`, `id` and `attributes`")),
+            (None, Some(id), []) => id
+                .parse::<CallerId>()
+                .map(Selector::Id)
+                .map_err(|error| HttpProblem::field("id", error.to_string())),
+            _ => Err(HttpProblem::field(
+                "body",
+                "expected only one of `name`, `id` and `attributes`",
+            )),
         }
     }
 }
@@ -221,11 +234,19 @@ impl<'a> Resolver<'a> {
                 Ok(Matches { callers: caller.into_iter().collect(), incomplete: None })
             }
             Selector::Name(name) => {
-                let shows_keys = self.policies.policies.iter().any(|it| it.labels.iter().any(|label| **label == *API_KEY));
+                let shows_keys = self
+                    .policies
+                    .policies
+                    .iter()
+                    .any(|it| it.labels.iter().any(|label| **label == *API_KEY));
                 let others = credential_forms(name).filter(|form| shows_keys && form != name);
                 let mut found = Matches::default();
                 for name in [name.into()].into_iter().chain(others).collect::<Vec<Cow<'_, str>>>() {
-                    found = self.search(&name, |labels| identifying(labels).any(|(_, value)| *value == name)).await?;
+                    found = self
+                        .search(&name, |labels| {
+                            identifying(labels).any(|(_, value)| *value == name)
+                        })
+                        .await?;
                     if !found.callers.is_empty() {
                         break;
                     }
@@ -239,9 +260,13 @@ impl<'a> Resolver<'a> {
                     |name| limits.clone().any(|limit| limit.anchor.as_deref() == Some(name));
                 // The stored labels may have other terms than the directory has now.
                 let is_listed = Lookup::Found.is_in(given);
-                let is_term = |name: &str| is_listed && (name == "tier" || name.starts_with(QUOTA_PREFIX));
-                let attributes: Vec<_> =
-                    given.iter().copied().filter(|(name, _)| !is_date(name) && !is_term(name)).collect();
+                let is_term =
+                    |name: &str| is_listed && (name == "tier" || name.starts_with(QUOTA_PREFIX));
+                let attributes: Vec<_> = given
+                    .iter()
+                    .copied()
+                    .filter(|(name, _)| !is_date(name) && !is_term(name))
+                    .collect();
                 let attributes = &attributes;
 
                 // A search scans every profile, so skip it unless some policy shows these attributes but has another key.

@@ -15,8 +15,8 @@ use super::{
     callers::problem,
     json_body::JsonBody,
     selector::{
-        Labels, NamedCaller, Resolver, Selector, as_attributes, candidates, labels_agree, request_limits,
-        tier_warning, unknown_caller,
+        Labels, NamedCaller, Resolver, Selector, as_attributes, candidates, labels_agree,
+        request_limits, tier_warning, unknown_caller,
     },
 };
 use crate::{
@@ -81,7 +81,9 @@ pub(super) async fn usage(
     Extension(customers): Extension<Customers>,
     JsonBody(request): JsonBody<UsageRequest>,
 ) -> Result<Response, HttpProblem> {
-    let named = NamedCaller::new(Some(&fleet), &customers, request.name, request.id, request.attributes).await;
+    let named =
+        NamedCaller::new(Some(&fleet), &customers, request.name, request.id, request.attributes)
+            .await;
     let policies = fleet.limiter().policies();
     let (attributes, row) = (named.attributes(&policies), &named.row);
     let limits = request_limits(request.request_limit, &attributes)?;
@@ -101,7 +103,9 @@ pub(super) async fn usage(
                 customers.by().filter(|by| !row.is_found() && attribute(attributes, by).is_some());
             let is_denied = policies.denies_unknown_key(attributes);
             let effect = if is_denied { ", so its checks are denied" } else { "" };
-            report.warnings.extend(key.map(|by| format!("this `{by}` is not in the customer directory{effect}")));
+            report.warnings.extend(
+                key.map(|by| format!("this `{by}` is not in the customer directory{effect}")),
+            );
             by_attributes(&fleet, &resolver, report, attributes, &limits).await
         }
         _ => by_profile(&fleet, &customers, &resolver, selector).await,
@@ -156,7 +160,9 @@ async fn respond(
     }
     let mut decision = match limiter.usage(&dated, limits).await {
         Ok(decision) => decision,
-        Err(UsageError::Plan(_)) if in_force.denies_unknown_key(attributes) => Decision::unlimited(),
+        Err(UsageError::Plan(_)) if in_force.denies_unknown_key(attributes) => {
+            Decision::unlimited()
+        }
         Err(error) if callers.is_empty() || !limits.is_empty() => return Err(to_problem(error)),
         Err(error) => {
             report.warnings.push(format!("bans and shared limits are not shown: {error}"));

@@ -171,8 +171,9 @@ impl<L: RateLimiter> RateLimitService<L> {
         let mut has_claim = false;
         let row_of = |descriptor: &Descriptor| {
             let entries = descriptor.entries.iter();
-            let mut pairs: AttributePairs<'_> =
-                entries.map(|entry| (Cow::from(&*entry.key), String::from_utf8_lossy(&entry.value))).collect();
+            let mut pairs: AttributePairs<'_> = entries
+                .map(|entry| (Cow::from(&*entry.key), String::from_utf8_lossy(&entry.value)))
+                .collect();
             has_claim |= customers.remove_claims(&mut pairs, &gateway.settings.trusted_attributes);
             if mode == QuotaMode::Consume || descriptor.is_negative_hits {
                 customers.find_for_usage(&pairs, clock::unix_millis())
@@ -230,8 +231,12 @@ impl<L: RateLimiter> RateLimitService<L> {
             .map(|(attributes, cost)| CheckSubject { attributes, cost })
             .collect();
         let policies = self.http.limiter.policies();
-        if mode == QuotaMode::Consume && attributes.iter().any(|one| policies.denies_unknown_key(one)) {
-            return Err(Status::invalid_argument("descriptors: the key is not in the customer directory, so its usage belongs to nobody"));
+        if mode == QuotaMode::Consume
+            && attributes.iter().any(|one| policies.denies_unknown_key(one))
+        {
+            return Err(Status::invalid_argument(
+                "descriptors: the key is not in the customer directory, so its usage belongs to nobody",
+            ));
         }
         let first = subjects.first().expect("a valid request has a descriptor");
         let check = CheckRequest::new(first.attributes, first.cost)

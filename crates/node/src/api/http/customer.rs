@@ -19,7 +19,10 @@ impl<L: RateLimiter> Api<L> {
     }
 
     /// Finds the customer of usage that has already occurred, which may have a key that was removed since.
-    pub(crate) fn customer_of_usage(&self, sent: &Attributes<'_>) -> Result<CustomerRow, HttpProblem> {
+    pub(crate) fn customer_of_usage(
+        &self,
+        sent: &Attributes<'_>,
+    ) -> Result<CustomerRow, HttpProblem> {
         let Some(by) = self.customers.by() else { return Ok(CustomerRow::default()) };
         let row = self.customers.find_for_usage(sent, self.unix_millis());
         if !row.is_found() && self.limiter.policies().denies_unknown_key(&row.added_to(sent)) {
@@ -34,13 +37,20 @@ impl<L: RateLimiter> Api<L> {
 
     /// Gives a retry the terms of its first attempt. Under others, its idempotency key may be stored with another policy,
     /// and it would be charged again.
-    pub(super) async fn as_first_attempt(&self, row: CustomerRow, request: CheckRequest<'_>, purpose: Purpose) -> CustomerRow {
+    pub(super) async fn as_first_attempt(
+        &self,
+        row: CustomerRow,
+        request: CheckRequest<'_>,
+        purpose: Purpose,
+    ) -> CustomerRow {
         if request.idempotency_key.is_none() || !row.is_found() {
             return row;
         }
         let age_under = async |row: &CustomerRow, at_least| {
             let attributes = row.added_to(request.attributes);
-            self.limiter.first_attempt_age(request.resolved_to(&attributes), purpose, at_least).await
+            self.limiter
+                .first_attempt_age(request.resolved_to(&attributes), purpose, at_least)
+                .await
         };
 
         let mut other = None;
@@ -67,10 +77,14 @@ impl<L: RateLimiter> Api<L> {
         limits: &[RequestLimit],
         window: u64,
     ) -> Result<(), HttpProblem> {
-        let Some(outline) = self.customers.0.as_ref().and_then(|directory| directory.outline()) else { return Ok(()) };
+        let Some(outline) = self.customers.0.as_ref().and_then(|directory| directory.outline())
+        else {
+            return Ok(());
+        };
         let policies = self.limiter.policies();
         let other_day = other_billing_day(&policies, attributes, window);
-        let is_unlisted = !row.is_found() && policies.matching(attributes).any(|it| outline.should_list(it, attributes));
+        let is_unlisted = !row.is_found()
+            && policies.matching(attributes).any(|it| outline.should_list(it, attributes));
         if !is_unlisted && other_day.is_none() {
             return Ok(());
         }
@@ -81,18 +95,31 @@ impl<L: RateLimiter> Api<L> {
             attributes.push((name, date));
         }
         let Ok(usage) = self.limiter.usage(&attributes, limits).await else { return Ok(()) };
-        let mut verdicts = usage.limits.iter().chain(&usage.hidden).filter(|it| other_day.is_none() || it.anchor.is_some());
-        if verdicts.any(|it| outline.governs(&it.policy) && it.record.as_ref().is_some_and(|it| !it.entries.all().is_empty())) {
+        let mut verdicts = usage
+            .limits
+            .iter()
+            .chain(&usage.hidden)
+            .filter(|it| other_day.is_none() || it.anchor.is_some());
+        if verdicts.any(|it| {
+            outline.governs(&it.policy)
+                && it.record.as_ref().is_some_and(|it| !it.entries.all().is_empty())
+        }) {
             return Ok(());
         }
         let subject = if is_unlisted { "customer" } else { "window's billing day" };
-        let detail = format!("neither the customer directory nor the store knows this {subject}, so nothing was refunded");
+        let detail = format!(
+            "neither the customer directory nor the store knows this {subject}, so nothing was refunded"
+        );
         Err(HttpProblem::new(StatusCode::NOT_FOUND, detail))
     }
 }
 
 /// The attribute and a date for the billing day of a window, if the request has another.
-fn other_billing_day(policies: &PolicySet, attributes: &Attributes<'_>, window: u64) -> Option<(String, String)> {
+fn other_billing_day(
+    policies: &PolicySet,
+    attributes: &Attributes<'_>,
+    window: u64,
+) -> Option<(String, String)> {
     policies.matching(attributes).find_map(|policy| {
         policy.limits.iter().find_map(|limit| {
             let anchor = limit.window.with_public_id(window)?.0.anchor()?;

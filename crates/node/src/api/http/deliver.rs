@@ -10,7 +10,8 @@ use axum::{
 use serde::Serialize;
 use tidegate_core::{
     check::{
-        Charging, CheckLimits, CheckOptions, CheckSubject, Decision, MAX_DELIVERED_CHECKS, Purpose, Reason,
+        Charging, CheckLimits, CheckOptions, CheckSubject, Decision, MAX_DELIVERED_CHECKS, Purpose,
+        Reason,
     },
     ids::Secret,
     policy::PolicySet,

@@ -62,7 +62,10 @@ pub(super) fn retry_after(decision: &Decision) -> Option<u64> {
     if decision.allowed {
         return None;
     }
-    let may_pass = !matches!(decision.reason, Some(Reason::CostExceedsLimit | Reason::Blocked | Reason::UnknownKey));
+    let may_pass = !matches!(
+        decision.reason,
+        Some(Reason::CostExceedsLimit | Reason::Blocked | Reason::UnknownKey)
+    );
     decision.retry_after().map(|wait| wait.as_secs_ceil().max(1)).or(may_pass.then_some(1))
 }
 

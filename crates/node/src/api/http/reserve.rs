@@ -170,8 +170,12 @@ pub(crate) async fn report<L: RateLimiter>(
         .costs(&costs)
         .limits(&limits)
         .idempotency_key(key.as_deref());
-    let attempt = CheckRequest::new(&attributes, cost).costs(&costs).limits(&limits).idempotency_key(key.as_deref());
-    let row = api.as_first_attempt(api.customer_of_usage(&attributes)?, attempt, Purpose::Report).await;
+    let attempt = CheckRequest::new(&attributes, cost)
+        .costs(&costs)
+        .limits(&limits)
+        .idempotency_key(key.as_deref());
+    let row =
+        api.as_first_attempt(api.customer_of_usage(&attributes)?, attempt, Purpose::Report).await;
     let resolved = row.added_to(&attributes);
     let report = report.resolved_to(&resolved);
     let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;

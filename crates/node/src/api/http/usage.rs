@@ -21,7 +21,6 @@ use tidegate_listener::{
 };
 use utoipa::ToSchema;
 
-use crate::api::credential::counted_key;
 use super::{
     Api,
     attributes::borrowed,
@@ -31,6 +30,7 @@ use super::{
     response::as_object,
     schemas::{Algorithm, AttributeQuery, Check, Consistency, Scope},
 };
+use crate::api::credential::counted_key;
 
 /// A caller's usage under each matching policy.
 #[derive(Debug, Serialize, ToSchema)]
@@ -207,13 +207,21 @@ async fn respond<L: RateLimiter>(
     let row = api.customers.find(&attributes);
     row.add_to(&mut attributes);
 
-    let reason = api.limiter.policies().denies_unknown_key(&attributes).then_some(Reason::UnknownKey.as_str());
+    let reason = api
+        .limiter
+        .policies()
+        .denies_unknown_key(&attributes)
+        .then_some(Reason::UnknownKey.as_str());
     let decision = match api.limiter.usage(&attributes, limits).await {
         // A billed policy has no caller for such a key.
         Err(UsageError::Plan(_)) if reason.is_some() => Decision::unlimited(),
         result => result.map_err(to_problem)?,
     };
-    let usage = Usage { directory: row.shown(), reason, ..Usage::new(api.region.as_str(), &decision, &attributes) };
+    let usage = Usage {
+        directory: row.shown(),
+        reason,
+        ..Usage::new(api.region.as_str(), &decision, &attributes)
+    };
     Ok(response::json(StatusCode::OK, &usage))
 }
 

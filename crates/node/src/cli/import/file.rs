@@ -118,21 +118,34 @@ impl ImportFile {
         Ok(())
     }
 
-    fn csv_row(&mut self, header: &Header, record: &[&str], commas_group: bool) -> anyhow::Result<ImportRow> {
+    fn csv_row(
+        &mut self,
+        header: &Header,
+        record: &[&str],
+        commas_group: bool,
+    ) -> anyhow::Result<ImportRow> {
         if record.len() != header.columns.len() {
             bail!("expected {} fields, found {}", header.columns.len(), record.len());
         }
 
-        let plain_number = |value: &str| cell::whole_number(cell::value(value), commas_group).map(|units| units.to_string());
+        let plain_number = |value: &str| {
+            cell::whole_number(cell::value(value), commas_group).map(|units| units.to_string())
+        };
         let mut row = ImportRow::default();
         let mut attributes = BTreeMap::new();
         for (column, &value) in header.columns.iter().zip(record) {
             match column {
-                Column::Used => row.used = parse_units("used", &plain_number(value).unwrap_or_default())?,
+                Column::Used => {
+                    row.used = parse_units("used", &plain_number(value).unwrap_or_default())?
+                }
                 Column::Attribute(name) if !header.is_export => {
-                    let quota = plain_number(value).filter(|_| name.to_ascii_lowercase().starts_with("quota"));
+                    let quota = plain_number(value)
+                        .filter(|_| name.to_ascii_lowercase().starts_with("quota"));
                     // Even a file that is no export may have been cut from one.
-                    attributes.insert(name.clone(), quota.unwrap_or_else(|| unescape(cell::value(value))));
+                    attributes.insert(
+                        name.clone(),
+                        quota.unwrap_or_else(|| unescape(cell::value(value))),
+                    );
                 }
                 // An export has each label exactly as its caller sent it.
                 Column::Attribute(name) if !value.is_empty() => {
@@ -141,7 +154,10 @@ impl ImportFile {
                 Column::Attribute(_) => {}
                 _ if cell::value(value).is_empty() => {}
                 Column::Region(region) => {
-                    let used = parse_units(&format!("used_{region}"), &plain_number(value).unwrap_or_default())?;
+                    let used = parse_units(
+                        &format!("used_{region}"),
+                        &plain_number(value).unwrap_or_default(),
+                    )?;
                     row.regions.extend((used > 0).then(|| (region.clone(), used)));
                 }
                 Column::Export(name) => self.set_field(&mut row, name, value)?,
@@ -187,7 +203,8 @@ fn parse_pairs(column: &str, value: &str) -> anyhow::Result<BTreeMap<String, u64
 }
 
 fn parse_units(column: &str, value: &str) -> anyhow::Result<u64> {
-    cell::whole_number(value.trim(), false).with_context(|| format!("`{column}` must be a whole number, 0 or more"))
+    cell::whole_number(value.trim(), false)
+        .with_context(|| format!("`{column}` must be a whole number, 0 or more"))
 }
 
 #[cfg(test)]

@@ -41,7 +41,10 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
     let mut file = file.map_err(|error| connect::unreadable(&args.file, &error))?;
     // A failed script leaves an empty file, and only a CSV export's header shows that there was no usage.
     if file.lines.len == 0 && file.errors.is_empty() && !file.has_export_header {
-        return Err(CliError::usage(format_args!("{} has no rows, so nothing was imported", args.file.display())));
+        return Err(CliError::usage(format_args!(
+            "{} has no rows, so nothing was imported",
+            args.file.display()
+        )));
     }
     let (policy, limit) = file.origin.unzip();
     let importer = Importer {
@@ -268,8 +271,7 @@ impl Importer<'_> {
     async fn send(&self, batch: &[Line], dry_run: bool) -> Result<Vec<ImportOutcome>, CliError> {
         let rows: Vec<Value> =
             batch.iter().map(|line| line.json.parse().expect("rows are stored as JSON")).collect();
-        let body =
-            json!({ "policy": self.policy, "limit": self.limit, "dry_run": dry_run, "force": self.is_forced, "rows": rows });
+        let body = json!({ "policy": self.policy, "limit": self.limit, "dry_run": dry_run, "force": self.is_forced, "rows": rows });
         let (status, response) = self.node.reply(Method::POST, PATH, Some(body)).await?;
 
         if !status.is_success() {

@@ -22,7 +22,9 @@ pub(super) fn read_customers(
         None => Some(false),
     };
     let allows_unknown_keys = match &table.unknown_keys {
-        Some(text) => resolver.word("customers.unknown_keys", text, &[("deny", false), ("allow", true)]),
+        Some(text) => {
+            resolver.word("customers.unknown_keys", text, &[("deny", false), ("allow", true)])
+        }
         None => Some(false),
     };
     let source = match table.source.get_ref().split_once(':') {
@@ -39,7 +41,12 @@ pub(super) fn read_customers(
             "must be \"file:customers.csv\" or \"postgres://user@host/database\"",
         ),
     };
-    Some(CustomersConfig { source: source?, by: by?, is_hashed: is_hashed?, allows_unknown_keys: allows_unknown_keys? })
+    Some(CustomersConfig {
+        source: source?,
+        by: by?,
+        is_hashed: is_hashed?,
+        allows_unknown_keys: allows_unknown_keys?,
+    })
 }
 
 fn read_file(
@@ -48,8 +55,15 @@ fn read_file(
     path: &str,
 ) -> Option<CustomerSource> {
     let CustomersTable { query, changes, ca, cert, key, tls_name, password_file, .. } = table;
-    let of_database =
-        [("query", query), ("changes", changes), ("ca", ca), ("cert", cert), ("key", key), ("tls_name", tls_name), ("password_file", password_file)];
+    let of_database = [
+        ("query", query),
+        ("changes", changes),
+        ("ca", ca),
+        ("cert", cert),
+        ("key", key),
+        ("tls_name", tls_name),
+        ("password_file", password_file),
+    ];
     if let Some((name, text)) =
         of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?)))
     {
@@ -69,7 +83,13 @@ fn read_database(resolver: &mut Resolver<'_>, table: &CustomersTable) -> Option<
     let names = ["customers.ca", "customers.cert", "customers.key"];
     let tls =
         super::policies::read_source_tls(resolver, names, [&table.ca, &table.cert, &table.key])?;
-    let options = super::policies::read_postgres_options(resolver, "customers", tls, table.tls_name.as_ref(), table.password_file.as_ref())?;
+    let options = super::policies::read_postgres_options(
+        resolver,
+        "customers",
+        tls,
+        table.tls_name.as_ref(),
+        table.password_file.as_ref(),
+    )?;
     let server = match PostgresServer::parse(table.source.get_ref(), options) {
         Err(SourceUrlError::Malformed) => {
             resolver.reject(SOURCE, &table.source, "must name a host")

@@ -6,7 +6,10 @@ use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use toml::Spanned;
 
 use super::listen::read_proxy_network;
-use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::{HeaderNames, IdentityTable}};
+use crate::config::{
+    AttributeHeader, IdentityConfig, IpNetwork,
+    raw::{HeaderNames, IdentityTable},
+};
 
 /// How many attributes may come from headers and claims: every request also has a route, a method and an address.
 const MAX_HEADERS: usize = MAX_ATTRIBUTES - 3;
@@ -57,15 +60,16 @@ pub(super) fn read_identity(
     let method_header = raw.method_header.as_ref().and_then(|written| {
         read_header(resolver, "identity.method_header", written, "the method", &mut in_use)
     });
-    let ip_header = written_headers.iter().find(|(name, _)| *name == "ip").and_then(|(_, written)| {
-        read_header(
-            resolver,
-            "identity.headers.ip",
-            written,
-            "the address of the client",
-            &mut in_use,
-        )
-    });
+    let ip_header =
+        written_headers.iter().find(|(name, _)| *name == "ip").and_then(|(_, written)| {
+            read_header(
+                resolver,
+                "identity.headers.ip",
+                written,
+                "the address of the client",
+                &mut in_use,
+            )
+        });
     for (attribute, written) in written_headers.iter().filter(|(name, _)| *name != "ip") {
         if comes_from_token(attribute) {
             let message = "comes from the client's token, so no header may supply it: remove it here, or write \
@@ -104,18 +108,26 @@ pub(super) fn read_identity(
 }
 
 /// Lists each header with its attribute.
-fn read_header_lists<'a>(resolver: &mut Resolver<'_>, raw: &'a IdentityTable) -> Vec<(&'a str, SpannedText)> {
+fn read_header_lists<'a>(
+    resolver: &mut Resolver<'_>,
+    raw: &'a IdentityTable,
+) -> Vec<(&'a str, SpannedText)> {
     let mut headers = Vec::new();
     for (attribute, written) in &raw.headers {
         let names = match written.get_ref() {
             HeaderNames::One(name) => std::slice::from_ref(name),
             HeaderNames::Several(names) if attribute == API_KEY && !names.is_empty() => names,
             HeaderNames::Several(_) => {
-                let message = "must name a header. Only `api_key` may have a list, which must not be empty";
-                resolver.reject(&format!("identity.headers.{attribute}"), written, message).unwrap_or_default()
+                let message =
+                    "must name a header. Only `api_key` may have a list, which must not be empty";
+                resolver
+                    .reject(&format!("identity.headers.{attribute}"), written, message)
+                    .unwrap_or_default()
             }
         };
-        headers.extend(names.iter().map(|name| (&**attribute, Spanned::new(written.span(), name.clone()))));
+        headers.extend(
+            names.iter().map(|name| (&**attribute, Spanned::new(written.span(), name.clone()))),
+        );
     }
     headers
 }

@@ -77,7 +77,13 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("postgres" | "postgresql", _)) => {
             let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
             let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
-            let options = read_postgres_options(resolver, "policies", tls, table.tls_name.as_ref(), table.password_file.as_ref())?;
+            let options = read_postgres_options(
+                resolver,
+                "policies",
+                tls,
+                table.tls_name.as_ref(),
+                table.password_file.as_ref(),
+            )?;
             let address = crate::config::PostgresAddress::parse(url, base, options);
             address.map(|address| SourceAddress::Postgres(address.into()))
         }
@@ -92,9 +98,19 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         SourceAddress::Postgres(_) => return Some(source),
         _ => false,
     };
-    let of_database = [("base", &table.base), ("tls_name", &table.tls_name), ("password_file", &table.password_file)];
-    if let Some((name, text)) = of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?))) {
-        return resolver.reject(&format!("policies.{name}"), text, "applies only to PostgreSQL: remove it");
+    let of_database = [
+        ("base", &table.base),
+        ("tls_name", &table.tls_name),
+        ("password_file", &table.password_file),
+    ];
+    if let Some((name, text)) =
+        of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?)))
+    {
+        return resolver.reject(
+            &format!("policies.{name}"),
+            text,
+            "applies only to PostgreSQL: remove it",
+        );
     }
     if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
         let message = "has no TLS, but there are certificates: write etcds://, or sslmode=require";
@@ -123,7 +139,11 @@ pub(super) fn read_postgres_options<'a>(
     Some(crate::config::postgres::PostgresOptions {
         tls,
         tls_name: tls_name.map(|text| text.get_ref().clone()),
-        password_file: read_optional_path(resolver, &format!("{table}.password_file"), password_file)?,
+        password_file: read_optional_path(
+            resolver,
+            &format!("{table}.password_file"),
+            password_file,
+        )?,
         directory: resolver.directory,
     })
 }

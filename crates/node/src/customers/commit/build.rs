@@ -32,14 +32,21 @@ pub(super) struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    pub(super) fn new(directory: &'a Directory, changes: Changes, holds: Holds, retired: Retired) -> Self {
+    pub(super) fn new(
+        directory: &'a Directory,
+        changes: Changes,
+        holds: Holds,
+        retired: Retired,
+    ) -> Self {
         Self { directory, changes, holds, needed: HashSet::new(), retired, updated: HashSet::new() }
     }
 
     pub(super) fn keys(&mut self, staged: Staged, customers: &Staged) -> Table {
         self.table(staged, |builder, shard, rows| {
             shard.base.iter().for_each(|old| builder.known_key(old, shard, customers, rows));
-            let is_new = |row: &Row<'_>| shard.base.get(row.digest).is_none() && !shard.flags.contains_key(row.digest);
+            let is_new = |row: &Row<'_>| {
+                shard.base.get(row.digest).is_none() && !shard.flags.contains_key(row.digest)
+            };
             for new in shard.changed.iter().filter(is_new) {
                 rows.push(new.digest, RowState::Good, new.text);
                 builder.note_update(new.digest);
@@ -53,21 +60,29 @@ impl<'a> Builder<'a> {
             for old in shard.base.iter() {
                 match builder.changes.terms(old.digest, shard) {
                     Some((text, state)) => builder.replace(old, &text, state, Role::Terms, rows),
-                    None if !builder.changes.is_full || shard.has(old.digest) || builder.needed.contains(old.digest) => {
+                    None if !builder.changes.is_full
+                        || shard.has(old.digest)
+                        || builder.needed.contains(old.digest) =>
+                    {
                         rows.push(old.digest, old.state, old.text);
                     }
                     None => builder.retired.push(old),
                 }
             }
             for new in shard.changed.iter().filter(|row| shard.base.get(row.digest).is_none()) {
-                let (text, state) = builder.changes.terms(new.digest, shard).expect("the read has it");
+                let (text, state) =
+                    builder.changes.terms(new.digest, shard).expect("the read has it");
                 rows.push(new.digest, state, &text);
             }
         })
     }
 
     /// A shard that comes out the same is shared with the table in force.
-    fn table(&mut self, staged: Staged, mut fill: impl FnMut(&mut Self, &StagedShard, &mut Rows)) -> Table {
+    fn table(
+        &mut self,
+        staged: Staged,
+        mut fill: impl FnMut(&mut Self, &StagedShard, &mut Rows),
+    ) -> Table {
         let build = |shard: StagedShard| {
             if shard.is_unchanged(self.changes.is_full) {
                 return shard.base;
@@ -75,14 +90,21 @@ impl<'a> Builder<'a> {
             let mut rows = Rows::default();
             fill(self, &shard, &mut rows);
 
-            let is_kept = |row: Row<'_>| shard.base.get(row.digest).is_some_and(|old| old.is_like(row));
+            let is_kept =
+                |row: Row<'_>| shard.base.get(row.digest).is_some_and(|old| old.is_like(row));
             let is_same = rows.len() == shard.base.len() && rows.iter().all(is_kept);
             if is_same { shard.base } else { Arc::new(rows.iter().collect()) }
         };
         Table(staged.0.into_iter().map(build).collect())
     }
 
-    fn known_key(&mut self, old: Row<'_>, shard: &StagedShard, customers: &Staged, rows: &mut Rows) {
+    fn known_key(
+        &mut self,
+        old: Row<'_>,
+        shard: &StagedShard,
+        customers: &Staged,
+        rows: &mut Rows,
+    ) {
         let holds = |is_revocation| self.holds.holds(Loss::of(old.state, is_revocation));
         let state = match self.changes.of_key(old, shard, customers) {
             KeyChange::Text(text) => {
@@ -97,7 +119,9 @@ impl<'a> Builder<'a> {
             KeyChange::Missing if holds(false) && old.state.is_held() => old.state,
             KeyChange::Missing if holds(false) => RowState::Held,
             // A row without a key shares its digest with its customer, and has nothing to find.
-            KeyChange::Revoked | KeyChange::Missing if old.is_key() => return self.retired.push(old),
+            KeyChange::Revoked | KeyChange::Missing if old.is_key() => {
+                return self.retired.push(old);
+            }
             KeyChange::Revoked | KeyChange::Missing | KeyChange::Obsolete => return,
         };
         rows.push(old.digest, state, old.text);
@@ -136,7 +160,8 @@ impl<'a> Builder<'a> {
         before.used().filter(|column| after.role(column.id) == column.role).any(|column| {
             let [old, new] = [old, new].map(|text| cells::cell(text, column.id));
             let is_number = |quota: Option<&str>| quota.is_some_and(|it| it != "unlimited");
-            old != new && !(column.name.starts_with(QUOTA_PREFIX) && is_number(old) && is_number(new))
+            old != new
+                && !(column.name.starts_with(QUOTA_PREFIX) && is_number(old) && is_number(new))
         })
     }
 

@@ -40,7 +40,9 @@ pub(super) fn partial_customers(reading: &Reading) -> HashSet<Digest> {
     let mut changed = HashSet::new();
     if reading.extent == Extent::Changes {
         let staged = reading.customers.0.iter();
-        let known = staged.flat_map(|shard| shard.changed.iter().filter(|row| shard.base.get(row.digest).is_some()));
+        let known = staged.flat_map(|shard| {
+            shard.changed.iter().filter(|row| shard.base.get(row.digest).is_some())
+        });
         changed.extend(known.map(|row| *row.digest));
     }
     if changed.is_empty() {
@@ -50,31 +52,53 @@ pub(super) fn partial_customers(reading: &Reading) -> HashSet<Digest> {
     // Customers have no list of their rows, which would cost memory for the sake of a rare event.
     let mut partial = HashSet::new();
     for row in reading.base.keys.iter() {
-        let customer = cells::cell(row.text, CUSTOMER_ID).map(|name| reading.directory.digest_of_customer(name));
-        partial.extend(customer.filter(|it| changed.contains(it) && !reading.keys.shard(row.digest).has(row.digest)));
+        let customer = cells::cell(row.text, CUSTOMER_ID)
+            .map(|name| reading.directory.digest_of_customer(name));
+        partial.extend(
+            customer.filter(|it| {
+                changed.contains(it) && !reading.keys.shard(row.digest).has(row.digest)
+            }),
+        );
     }
     partial
 }
 
 impl Changes {
     pub(super) fn new(reading: &Reading, partial: HashSet<Digest>) -> Self {
-        let after = reading.parser.as_ref().map(|parser| parser.columns.clone()).unwrap_or_default();
-        Self { is_full: reading.extent == Extent::All, before: reading.base.columns.clone(), after, partial }
+        let after =
+            reading.parser.as_ref().map(|parser| parser.columns.clone()).unwrap_or_default();
+        Self {
+            is_full: reading.extent == Extent::All,
+            before: reading.base.columns.clone(),
+            after,
+            partial,
+        }
     }
 
-    pub(super) fn of_key<'a>(&self, old: Row<'_>, shard: &'a StagedShard, customers: &Staged) -> KeyChange<'a> {
+    pub(super) fn of_key<'a>(
+        &self,
+        old: Row<'_>,
+        shard: &'a StagedShard,
+        customers: &Staged,
+    ) -> KeyChange<'a> {
         match (shard.flags.get(old.digest), shard.text(old.digest)) {
             (Some(Flag::Revoked), _) => KeyChange::Revoked,
             (Some(Flag::Invalid), _) => KeyChange::None,
             (None, Some(text)) => KeyChange::Text(text),
             (None, None) if !self.is_full => KeyChange::None,
-            (None, None) if !old.is_key() && customers.shard(old.digest).has(old.digest) => KeyChange::Obsolete,
+            (None, None) if !old.is_key() && customers.shard(old.digest).has(old.digest) => {
+                KeyChange::Obsolete
+            }
             (None, None) => KeyChange::Missing,
         }
     }
 
     /// The terms that a read gives a customer, or `None` if it has no valid row for it.
-    pub(super) fn terms<'a>(&self, customer: &Digest, shard: &'a StagedShard) -> Option<(Cow<'a, str>, RowState)> {
+    pub(super) fn terms<'a>(
+        &self,
+        customer: &Digest,
+        shard: &'a StagedShard,
+    ) -> Option<(Cow<'a, str>, RowState)> {
         let text = shard.text(customer)?;
         let has_fault = shard.flags.contains_key(customer);
         Some(match shard.base.get(customer) {
@@ -84,7 +108,8 @@ impl Changes {
             },
             // The last good terms lack any column that has only now become a term.
             Some(old) if has_fault && old.state != RowState::Provisional => {
-                let added = cells::lacking(old.text, text, |id| self.before.role(id) != Role::Terms);
+                let added =
+                    cells::lacking(old.text, text, |id| self.before.role(id) != Role::Terms);
                 (cells::merge(old.text, &added).0.into(), old.state)
             }
             _ => (text.into(), if has_fault { RowState::Provisional } else { RowState::Good }),

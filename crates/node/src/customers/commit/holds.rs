@@ -48,14 +48,23 @@ impl Holds {
 }
 
 /// `undecided` is a key that the read may yet turn out to have.
-pub(super) fn decide(reading: &Reading, changes: &Changes, accepts_held: bool, undecided: Option<Digest>) -> Holds {
+pub(super) fn decide(
+    reading: &Reading,
+    changes: &Changes,
+    accepts_held: bool,
+    undecided: Option<Digest>,
+) -> Holds {
     let [held, new, revoked] = count(reading, changes, undecided);
     let rows = reading.base.keys.count(Rows::len);
     let is_large = |count: usize| count > MAX_FEW_ROWS && count > rows / 4;
 
     // Only a full read shows whether the rows that were held back have returned.
     let keeps_held = !changes.is_full || is_large(held + new + revoked);
-    Holds([held > 0 && keeps_held && !accepts_held, new > 0 && is_large(new + revoked), is_large(revoked)])
+    Holds([
+        held > 0 && keeps_held && !accepts_held,
+        new > 0 && is_large(new + revoked),
+        is_large(revoked),
+    ])
 }
 
 /// The rows that each kind of loss affects.
@@ -71,17 +80,24 @@ fn count(reading: &Reading, changes: &Changes, undecided: Option<Digest>) -> [us
     }
 
     let mut counts = [0; 3];
-    let shards = reading.keys.0.iter().filter(|it| !emptied_customers.is_empty() || !it.is_unchanged(changes.is_full));
+    let shards = reading
+        .keys
+        .0
+        .iter()
+        .filter(|it| !emptied_customers.is_empty() || !it.is_unchanged(changes.is_full));
     for shard in shards {
         for old in shard.base.iter().filter(|row| Some(*row.digest) != undecided) {
             let of_customer = || {
-                let name = cells::cell(old.text, CUSTOMER_ID).filter(|_| !emptied_customers.is_empty())?;
+                let name =
+                    cells::cell(old.text, CUSTOMER_ID).filter(|_| !emptied_customers.is_empty())?;
                 emptied_customers.get(&reading.directory.digest_of_customer(name)).copied()
             };
             let loss = match changes.of_key(old, shard, &reading.customers) {
                 KeyChange::Revoked => Some(Loss::of(old.state, true)),
                 KeyChange::Missing => Some(Loss::of(old.state, false)),
-                KeyChange::Text(text) if !changes.emptied(old, text, Role::Key).is_empty() => Some(Loss::of(old.state, false)),
+                KeyChange::Text(text) if !changes.emptied(old, text, Role::Key).is_empty() => {
+                    Some(Loss::of(old.state, false))
+                }
                 KeyChange::Text(_) | KeyChange::None | KeyChange::Obsolete => of_customer(),
             };
             loss.iter().for_each(|loss| counts[*loss as usize] += 1);

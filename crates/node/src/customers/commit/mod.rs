@@ -64,7 +64,9 @@ impl Reading {
         let holds = holds::decide(&self, &changes, accepts_held, None);
         let needs_full_read = changes.needs_full_read(&self);
 
-        let Self { directory, base, extent, needs, parser, keys, customers, invalid, samples, .. } = self;
+        let Self {
+            directory, base, extent, needs, parser, keys, customers, invalid, samples, ..
+        } = self;
         let parser = parser.expect("it was checked");
         let mut builder = Builder::new(&directory, changes, holds, Retired::new(now));
         let keys = builder.keys(keys, &customers);
@@ -75,7 +77,9 @@ impl Reading {
         let _alone = directory.commit.lock();
         let live = directory.snapshot.load_full();
         let is_full = extent == Extent::All;
-        let merge = |base: &Table, own, live| if is_full { base.merge(own, live) } else { base.merge(live, own) };
+        let merge = |base: &Table, own, live| {
+            if is_full { base.merge(own, live) } else { base.merge(live, own) }
+        };
         let mut next = Snapshot {
             columns: if is_full { parser.columns } else { live.columns.clone() },
             keys: merge(&base.keys, &keys, &live.keys),
@@ -90,12 +94,25 @@ impl Reading {
         if directory.outline().as_ref() != Some(&outline) {
             announce(&outline);
         }
-        let has_changed = next.columns != live.columns || !next.keys.is_same(&live.keys) || !next.customers.is_same(&live.customers);
+        let has_changed = next.columns != live.columns
+            || !next.keys.is_same(&live.keys)
+            || !next.customers.is_same(&live.customers);
         directory.snapshot.store(next.into());
         *directory.outline.lock() = Some(outline);
 
-        let warnings = if is_full { warnings::of(&needs, &parser.outline, &parser.headings, &samples) } else { Vec::new() };
-        Ok(Report { has_changed, invalid, warnings, headings: parser.headings, needs_full_read, updated })
+        let warnings = if is_full {
+            warnings::of(&needs, &parser.outline, &parser.headings, &samples)
+        } else {
+            Vec::new()
+        };
+        Ok(Report {
+            has_changed,
+            invalid,
+            warnings,
+            headings: parser.headings,
+            needs_full_read,
+            updated,
+        })
     }
 
     /// Adds a last row without a line ending, unless so much is missing that the file is probably still being written.

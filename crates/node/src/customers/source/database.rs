@@ -57,7 +57,9 @@ impl Replay {
     /// Returns `None` for a primary. Some managed services refuse the query.
     pub(crate) async fn read(connection: &PostgresConnection) -> Result<Option<Self>, SourceError> {
         let rows = connection.query(REPLAY).await?;
-        Ok(rows.first().and_then(|row| Some(Self { position: row.get(0)?.into(), is_current: row.get(1) == Some("t") })))
+        Ok(rows.first().and_then(|row| {
+            Some(Self { position: row.get(0)?.into(), is_current: row.get(1) == Some("t") })
+        }))
     }
 }
 
@@ -125,22 +127,33 @@ async fn read(
         let mut batches = pin!(connection.stream(&statements).await?.try_chunks(BATCH_ROWS));
         while let Some(batch) = batches.next().await {
             let (messages, types) = (batch.map_err(|failure| failure.1)?, Arc::clone(types));
-            reading = in_background(reading, move |reading| add(reading, &messages, &types)).await?;
+            reading =
+                in_background(reading, move |reading| add(reading, &messages, &types)).await?;
         }
         Ok(reading)
     };
     within(max_time, receive).await
 }
 
-fn add(reading: &mut Reading, messages: &[SimpleQueryMessage], types: &[ColumnType]) -> Result<(), SourceError> {
+fn add(
+    reading: &mut Reading,
+    messages: &[SimpleQueryMessage],
+    types: &[ColumnType],
+) -> Result<(), SourceError> {
     for message in messages {
         match message {
             SimpleQueryMessage::RowDescription(columns) => {
-                let header: Vec<_> = columns.iter().map(tokio_postgres::SimpleColumn::name).collect();
+                let header: Vec<_> =
+                    columns.iter().map(tokio_postgres::SimpleColumn::name).collect();
                 reading.set_header(&header, false)?;
             }
             SimpleQueryMessage::Row(row) => {
-                let plain = |at: usize| types.get(at).unwrap_or(&ColumnType::Other).plain(row.get(at).unwrap_or_default());
+                let plain = |at: usize| {
+                    types
+                        .get(at)
+                        .unwrap_or(&ColumnType::Other)
+                        .plain(row.get(at).unwrap_or_default())
+                };
                 let cells: Vec<_> = (0..row.len()).map(plain).collect();
                 reading.add(&cells.iter().map(|cell| &**cell).collect::<Vec<_>>(), None)?;
             }

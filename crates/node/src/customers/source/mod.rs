@@ -59,13 +59,20 @@ pub(super) fn read_file(path: &Path, reading: &mut Reading) -> Result<(), Source
         tidegate_text::open(path, MAX_FILE_BYTES).and_then(CsvReader::new).map_err(failed)?;
     let delimiter = char::from(file.delimiter());
     // Where the comma is the decimal mark, spreadsheets separate cells with semicolons.
-    reading.set_header(&file.header().iter().map(String::as_str).collect::<Vec<_>>(), delimiter == ',')?;
+    reading.set_header(
+        &file.header().iter().map(String::as_str).collect::<Vec<_>>(),
+        delimiter == ',',
+    )?;
 
     while let Some(CsvRow { line, fields, is_terminated }) = file.next_row().map_err(failed)? {
         // Two stray quotes swallow the rows between them, which would then count as deleted.
         let mut later_lines = fields.iter().flat_map(|field| field.split(['\n', '\r']).skip(1));
-        if later_lines.any(|text| reading.known_key(&text.split(delimiter).collect::<Vec<_>>()).is_some()) {
-            return Err(SourceError::Wrong(format!("line {line} has a value that contains other rows: close its quotes")));
+        if later_lines
+            .any(|text| reading.known_key(&text.split(delimiter).collect::<Vec<_>>()).is_some())
+        {
+            return Err(SourceError::Wrong(format!(
+                "line {line} has a value that contains other rows: close its quotes"
+            )));
         }
         if is_terminated {
             reading.add(&fields, Some(line))?;

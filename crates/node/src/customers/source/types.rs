@@ -15,17 +15,26 @@ pub(super) enum ColumnType {
 
 impl ColumnType {
     /// Finds the types of a query's columns without running it. The results of simple queries do not state them.
-    pub(super) async fn of_query(connection: &PostgresConnection, query: &str) -> Result<Vec<Self>, SourceError> {
+    pub(super) async fn of_query(
+        connection: &PostgresConnection,
+        query: &str,
+    ) -> Result<Vec<Self>, SourceError> {
         let query = query.trim_end().trim_end_matches(';');
         let nulls = |select: &str, aliases: &str| {
-            format!("SET TRANSACTION READ ONLY; SELECT {select} FROM (SELECT) one LEFT JOIN (\n{query}\n) rows {aliases} ON false")
+            format!(
+                "SET TRANSACTION READ ONLY; SELECT {select} FROM (SELECT) one LEFT JOIN (\n{query}\n) rows {aliases} ON false"
+            )
         };
-        let width = connection.query(&nulls("rows.*", "")).await?.first().map_or(0, |row| row.len());
+        let width =
+            connection.query(&nulls("rows.*", "")).await?.first().map_or(0, |row| row.len());
 
         // `coalesce` turns a domain into its base type.
         let aliases: Vec<_> = (0..width).map(|at| format!("c{at}")).collect();
-        let types: Vec<_> = aliases.iter().map(|alias| format!("pg_typeof(coalesce({alias}, NULL))")).collect();
-        let rows = connection.query(&nulls(&types.join(", "), &format!("({})", aliases.join(", ")))).await?;
+        let types: Vec<_> =
+            aliases.iter().map(|alias| format!("pg_typeof(coalesce({alias}, NULL))")).collect();
+        let rows = connection
+            .query(&nulls(&types.join(", "), &format!("({})", aliases.join(", "))))
+            .await?;
         let type_at = |at: usize| match rows.first().and_then(|row| row.get(at)) {
             Some("boolean") => Self::Boolean,
             Some("numeric") => Self::Decimal,
@@ -39,8 +48,12 @@ impl ColumnType {
         match (self, text) {
             (Self::Boolean, "t") => "true".into(),
             (Self::Boolean, "f") => "false".into(),
-            (Self::Decimal, _) if text.contains('.') => text.trim_end_matches('0').trim_end_matches('.').into(),
-            (Self::Float, _) => text.parse::<f64>().map_or(text.into(), |number| number.to_string().into()),
+            (Self::Decimal, _) if text.contains('.') => {
+                text.trim_end_matches('0').trim_end_matches('.').into()
+            }
+            (Self::Float, _) => {
+                text.parse::<f64>().map_or(text.into(), |number| number.to_string().into())
+            }
             _ => text.into(),
         }
     }

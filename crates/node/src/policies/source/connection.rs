@@ -5,7 +5,10 @@
 use std::error::Error;
 
 use futures_util::{Stream, TryStreamExt as _};
-use tidegate_system::{client_tls::{ServerVerifier, tls_config_with}, sanitize::sanitize};
+use tidegate_system::{
+    client_tls::{ServerVerifier, tls_config_with},
+    sanitize::sanitize,
+};
 use tokio::task;
 use tokio_postgres::{Client, Config, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -26,7 +29,9 @@ pub(crate) struct PostgresConnection {
 impl PostgresConnection {
     pub(crate) async fn open(server: &PostgresServer) -> Result<Self, SourceError> {
         let server = server.clone();
-        let files = task::spawn_blocking(move || read_files(server)).await.unwrap_or_else(|panic| Err(panic.into()));
+        let files = task::spawn_blocking(move || read_files(server))
+            .await
+            .unwrap_or_else(|panic| Err(panic.into()));
         let (settings, tls) = files.map_err(|error| SourceError::Unreachable(error.to_string()))?;
 
         let connect = async { settings.connect(tls).await.map_err(unreachable) };
@@ -61,11 +66,15 @@ impl PostgresConnection {
 }
 
 /// Reads the password and the certificates, which may have been replaced since the last connection. Blocks.
-fn read_files(server: PostgresServer) -> Result<(Config, MakeRustlsConnect), Box<dyn Error + Send + Sync>> {
+fn read_files(
+    server: PostgresServer,
+) -> Result<(Config, MakeRustlsConnect), Box<dyn Error + Send + Sync>> {
     let PostgresServer { mut settings, tls, expected_name, password_file } = server;
     if let Some(path) = password_file {
         let text = tidegate_text::read(&path, MAX_PASSWORD_BYTES);
-        let text = text.map_err(|error| format!("cannot read {} (`password_file`): {error}", path.display()))?;
+        let text = text.map_err(|error| {
+            format!("cannot read {} (`password_file`): {error}", path.display())
+        })?;
         settings.password(text.trim_end_matches(['\r', '\n']));
     }
 

@@ -22,7 +22,11 @@ impl NodeCustomers {
     /// Never returns if the source is a database.
     pub(super) async fn follow_database(&self, announce: &Announce) {
         if let CustomerSource::Postgres(queries) = &self.config.source {
-            tokio::join!(self.follow_changes(queries, announce), self.verify_changes(queries), self.watch_standby(queries));
+            tokio::join!(
+                self.follow_changes(queries, announce),
+                self.verify_changes(queries),
+                self.watch_standby(queries)
+            );
         }
     }
 
@@ -30,7 +34,11 @@ impl NodeCustomers {
     async fn follow_changes(&self, queries: &CustomerQueries, announce: &Announce) {
         let Some(mut feed) = ChangeFeed::new(queries) else { return };
         let mut full_reads = self.last_read.subscribe();
-        let first = full_reads.wait_for(Option::is_some).await.ok().and_then(|it| it.as_ref()?.since.clone());
+        let first = full_reads
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|it| it.as_ref()?.since.clone());
         let Some(mut since) = first else { return };
         loop {
             let began = Instant::now();
@@ -71,12 +79,18 @@ impl NodeCustomers {
                     && !full.needs.changes_rules(&earlier.needs)
                     && !full.needs.changes_columns(&earlier.needs, headings)
             };
-            let since = previous.replace(Arc::clone(&full)).filter(is_comparable).and_then(|it| it.since.clone());
+            let since = previous
+                .replace(Arc::clone(&full))
+                .filter(is_comparable)
+                .and_then(|it| it.since.clone());
 
             if let Some(since) = since.filter(|_| !full.report.updated.is_empty()) {
-                let expect = |reading: &mut Reading| reading.expected.clone_from(&full.report.updated);
-                let read = feed.read(&since, &self.directory, Arc::clone(&full.needs), expect).await;
-                last_miss = read.is_ok_and(|it| !it.expected.is_empty()).then(Instant::now).or(last_miss);
+                let expect =
+                    |reading: &mut Reading| reading.expected.clone_from(&full.report.updated);
+                let read =
+                    feed.read(&since, &self.directory, Arc::clone(&full.needs), expect).await;
+                last_miss =
+                    read.is_ok_and(|it| !it.expected.is_empty()).then(Instant::now).or(last_miss);
             }
             let text = "in the last hour, `customers.changes` has missed added or changed rows, which then waited for a \
                         full read: make sure that every insert and update sets the timestamp that it compares";

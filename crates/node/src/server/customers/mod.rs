@@ -14,7 +14,9 @@ use std::{
 
 use parking_lot::Mutex;
 use tidegate_core::policy::{Attributes, DirectoryOutline, PolicySet};
-use tidegate_limiter::{LimiterControl, ProblemKind, RateLimiter as _, internal::CustomerDirectory, telemetry::MetricsSample};
+use tidegate_limiter::{
+    LimiterControl, ProblemKind, internal::CustomerDirectory, telemetry::MetricsSample,
+};
 use tidegate_system::{clock, file_watch::FileWatch};
 use tokio::{
     sync::{Notify, watch},
@@ -140,12 +142,21 @@ impl NodeCustomers {
         if !suffices(&last.needs) {
             self.read_now.notify_one();
             let mut attempted = self.attempted.subscribe();
-            let _ = time::timeout(MAX_DELAY, attempted.wait_for(|read| read.as_deref().is_some_and(suffices))).await;
+            let _ = time::timeout(
+                MAX_DELAY,
+                attempted.wait_for(|read| read.as_deref().is_some_and(suffices)),
+            )
+            .await;
         }
     }
 
     /// Follows the source. `requests` signals a full read. Never returns.
-    pub(super) async fn keep_current(&self, requests: watch::Receiver<()>, control: &LimiterControl, announce: &Announce) {
+    pub(super) async fn keep_current(
+        &self,
+        requests: watch::Receiver<()>,
+        control: &LimiterControl,
+        announce: &Announce,
+    ) {
         let database = async {
             #[cfg(feature = "postgres")]
             self.follow_database(announce).await;
@@ -153,7 +164,12 @@ impl NodeCustomers {
         tokio::join!(self.follow_all(requests, control, announce), database);
     }
 
-    async fn follow_all(&self, mut requests: watch::Receiver<()>, control: &LimiterControl, announce: &Announce) {
+    async fn follow_all(
+        &self,
+        mut requests: watch::Receiver<()>,
+        control: &LimiterControl,
+        announce: &Announce,
+    ) {
         let mut file = match &self.config.source {
             CustomerSource::File(path) => Some(FileWatch::new(&[path])),
             #[cfg(feature = "postgres")]
@@ -163,7 +179,9 @@ impl NodeCustomers {
             let (began, needs) = (Instant::now(), self.needs(control.limiter().policies()));
             let result = self.read_all(&needs, announce).await;
             let took = began.elapsed();
-            if result.is_ok() && self.read_at.swap(clock::unix_time().as_secs(), Ordering::Relaxed) == 0 {
+            if result.is_ok()
+                && self.read_at.swap(clock::unix_time().as_secs(), Ordering::Relaxed) == 0
+            {
                 info!(keys = self.directory.keys(), ?took, "the customer directory is loaded");
             }
             self.attempted.send_replace(Some(Arc::clone(&needs)));
@@ -210,7 +228,9 @@ impl NodeCustomers {
 
             let needs = self.needs(Arc::clone(&in_force));
             let last = self.last_read.borrow().clone();
-            if needs.changes_rules(earlier) || last.is_some_and(|last| needs.changes_columns(earlier, &last.report.headings)) {
+            if needs.changes_rules(earlier)
+                || last.is_some_and(|last| needs.changes_columns(earlier, &last.report.headings))
+            {
                 return;
             }
             compared = Some(in_force);
@@ -219,12 +239,14 @@ impl NodeCustomers {
 
     async fn read_all(&self, needs: &Arc<Needs>, announce: &Announce) -> Result<(), SourceError> {
         let accepts_held = self.accepts_held.load(Ordering::Relaxed);
-        let read = customers::read_all(&self.config.source, &self.directory, Arc::clone(needs)).await;
+        let read =
+            customers::read_all(&self.config.source, &self.directory, Arc::clone(needs)).await;
         let (report, since) = self.apply(Task::ReadAll, read, accepts_held, announce).await?;
         if accepts_held {
             self.accepts_held.store(false, Ordering::Relaxed);
         }
-        self.last_read.send_replace(Some(FullRead { needs: Arc::clone(needs), report, since }.into()));
+        self.last_read
+            .send_replace(Some(FullRead { needs: Arc::clone(needs), report, since }.into()));
         Ok(())
     }
 
@@ -290,11 +312,22 @@ impl NodeCustomers {
                 self.config.source
             ));
         }
-        let mut warnings = self.last_read.borrow().as_ref().map(|read| read.report.warnings.clone()).unwrap_or_default();
-        warnings.extend(self.directory.outline().and_then(|it| customers::ignored_customer_header(&it, &self.identity)));
+        let mut warnings = self
+            .last_read
+            .borrow()
+            .as_ref()
+            .map(|read| read.report.warnings.clone())
+            .unwrap_or_default();
+        warnings.extend(
+            self.directory
+                .outline()
+                .and_then(|it| customers::ignored_customer_header(&it, &self.identity)),
+        );
 
         let errors = errors.into_iter().map(|text| (ProblemKind::CustomerDirectory, text));
-        errors.chain(warnings.into_iter().map(|text| (ProblemKind::IneffectivePolicy, text))).collect()
+        errors
+            .chain(warnings.into_iter().map(|text| (ProblemKind::IneffectivePolicy, text)))
+            .collect()
     }
 }
 
@@ -305,7 +338,8 @@ impl CustomerDirectory for NodeCustomers {
 
     fn terms_of(&self, attributes: &Attributes<'_>) -> Option<Vec<(String, String)>> {
         let row = Customers(Some(Arc::clone(&self.directory))).find(attributes);
-        row.is_found().then(|| row.values().map(|(name, value)| (name.into(), value.into())).collect())
+        row.is_found()
+            .then(|| row.values().map(|(name, value)| (name.into(), value.into())).collect())
     }
 
     fn accept_held_changes(&self) -> u64 {

@@ -6,9 +6,9 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher},
-    policy::{API_KEY, credential_forms, split_credential, 
-        IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until, lower_case,
-        parse_address,
+    policy::{
+        API_KEY, IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until,
+        credential_forms, lower_case, parse_address, split_credential,
     },
     store_guard::StoreFailure,
 };

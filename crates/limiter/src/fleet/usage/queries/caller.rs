@@ -118,7 +118,10 @@ pub(crate) struct LimitReading {
 }
 
 /// Updates the labels of a caller's last request, such as its tier, with its current terms.
-fn with_current_values(mut labels: BTreeMap<String, String>, terms: &[(String, String)]) -> BTreeMap<String, String> {
+fn with_current_values(
+    mut labels: BTreeMap<String, String>,
+    terms: &[(String, String)],
+) -> BTreeMap<String, String> {
     for (name, value) in terms {
         if labels.remove(name).is_some() && !value.is_empty() {
             labels.insert(name.clone(), value.clone());
@@ -207,7 +210,8 @@ impl Fleet {
                 policy: policy.name.to_string(),
                 shadow: policy.shadow,
                 id: CallerId(*caller),
-                labels: profile.map(|profile| with_current_values(profile.shown_by(policy), &terms)),
+                labels: profile
+                    .map(|profile| with_current_values(profile.shown_by(policy), &terms)),
                 limits: limits.iter().enumerate().filter_map(of_limit).collect(),
                 denials: DenialHistory::default(),
                 missing_regions: responses.missing_regions(),

@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use tidegate_limiter::fleet::{Fleet, ListedOverride, OverrideEffect};
 use tidegate_listener::response;
 
-use crate::{api::admin::{json_body::JsonBody, selector::as_attributes}, customers::Customers};
+use crate::{
+    api::admin::{json_body::JsonBody, selector::as_attributes},
+    customers::Customers,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

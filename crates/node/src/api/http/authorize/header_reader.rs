@@ -95,15 +95,24 @@ impl<'a> HeaderReader<'a> {
 
     /// The key that the present headers among `names` agree on. The service may read any of them, so if they differ, a
     /// client could be served under one key and counted under another.
-    pub(super) fn key<'n>(&mut self, mut names: impl Iterator<Item = &'n str>) -> Option<Cow<'a, str>> {
+    pub(super) fn key<'n>(
+        &mut self,
+        mut names: impl Iterator<Item = &'n str>,
+    ) -> Option<Cow<'a, str>> {
         let first = names.next()?;
         let mut credential = self.credential(first);
         let mut has_several = false;
         for name in names {
             has_several = true;
             match (credential, self.credential(name)) {
-                (Some(one), Some(other)) if split_credential(one).1 != split_credential(other).1 => {
-                    self.add_ambiguous(name, HeaderMeaning::Identity, "has another key than an earlier header: send only one");
+                (Some(one), Some(other))
+                    if split_credential(one).1 != split_credential(other).1 =>
+                {
+                    self.add_ambiguous(
+                        name,
+                        HeaderMeaning::Identity,
+                        "has another key than an earlier header: send only one",
+                    );
                 }
                 (known, other) => credential = known.or(other),
             }

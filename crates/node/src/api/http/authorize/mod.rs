@@ -8,7 +8,10 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use axum::{extract::{Request, State}, http::StatusCode};
+use axum::{
+    extract::{Request, State},
+    http::StatusCode,
+};
 use tidegate_core::{
     check::{Decision, Reason},
     policy::{API_KEY, CUSTOMER, MatchBudget, PolicySet},
@@ -205,7 +208,8 @@ fn respond<L: RateLimiter>(
 ) -> RawResponse {
     api.gateway.report_unsupported(decision);
     let is_unknown = decision.reason == Some(Reason::UnknownKey);
-    let denied = if is_unknown { StatusCode::UNAUTHORIZED } else { api.gateway.settings.deny_status };
+    let denied =
+        if is_unknown { StatusCode::UNAUTHORIZED } else { api.gateway.settings.deny_status };
     let mut response = api.respond(decision, denied, Vec::new());
     if is_unknown {
         // RFC 9110 requires a challenge with a 401.
@@ -239,7 +243,8 @@ impl<'a, F: FnOnce() -> Arc<PolicySet>> RequestReader<'a, F> {
         row: &'a mut CustomerRow,
     ) -> Result<AttributePairs<'a>, HttpProblem> {
         let other_routes = mem::take(&mut original.other_routes);
-        let (mut pairs, has_claim) = read_attributes(self.gateway, self.customers, &mut headers, original)?;
+        let (mut pairs, has_claim) =
+            read_attributes(self.gateway, self.customers, &mut headers, original)?;
         for pair in given {
             pairs.retain(|(name, _)| *name != pair.0);
             pairs.push(pair);
@@ -274,7 +279,9 @@ fn read_attributes<'a>(
     let settings = &gateway.settings;
     let mut pairs = AttributePairs::with_capacity(settings.headers.len() + 3);
     pairs.extend(headers.key(settings.key_headers()).map(|key| (API_KEY.into(), key)));
-    for AttributeHeader { attribute, header } in settings.headers.iter().filter(|it| it.attribute != API_KEY) {
+    for AttributeHeader { attribute, header } in
+        settings.headers.iter().filter(|it| it.attribute != API_KEY)
+    {
         let value = headers.identity(attribute, header);
         pairs.extend(value.map(|value| (attribute.into(), value)));
     }

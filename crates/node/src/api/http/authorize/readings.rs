@@ -101,7 +101,7 @@ pub(crate) fn choose_route(
                 let segments = policy.path_values(&attributes).join("/");
                 let factor = policy.cost_factor(&attributes, budget);
                 let indices = policy.limits_within(&attributes, budget);
-                limits.extend(indices.map(|limit| (number, limit, factor, segments.clone())));
+                limits.extend(indices.map(|limit| (number, limit.index, factor, segments.clone())));
             }
         }
         limits
