@@ -226,7 +226,7 @@ impl History {
             for selector in [json!({ "name": name }), json!({ "attributes": { attribute: value } })]
             {
                 let usage = node
-                    .request_admin(Method::POST, "/v1/callers/usage", &selector.to_string())
+                    .request_admin(Method::POST, "/v1/callers/usage", selector.to_string())
                     .await
                     .unwrap()
                     .json();
@@ -294,7 +294,7 @@ async fn run(seed: u64) {
     cluster.site().write("token", "the-token-of-services");
     cluster.configure(|spec, config| {
         let config = config
-            .replace("state_dir = false", &format!("state_dir = 'state-{}'", spec.client.name));
+            .replace("state_dir = false", &format!("state_dir = 'state-{}'", spec.node));
         config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n") + SETTINGS
     });
     let customer = |name| {

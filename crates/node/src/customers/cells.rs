@@ -76,11 +76,6 @@ impl Columns {
         self.0.iter().filter(|column| column.role != Role::Unused)
     }
 
-    /// Whether the source names the customer of each key.
-    pub(super) fn have_customers(&self) -> bool {
-        self.used().any(|column| column.id == CUSTOMER_ID && !column.is_missing)
-    }
-
     /// Gives up the columns that the source has lost.
     pub(super) fn drop_missing(&mut self) {
         for column in self.0.iter_mut().filter(|column| column.is_missing) {

@@ -60,12 +60,6 @@ fn exercises_every_shipped_policy() {
             assert!(error.to_string().contains("request_limits"), "{error}");
             continue;
         }
-        // This policy exists to deny every request that it matches.
-        if policies.contains("\"unknown-key\"") {
-            let error = traffic::scenario(policies, name, &regions()).unwrap_err();
-            assert!(error.to_string().contains("no limit admits any request"), "{error}");
-            continue;
-        }
         assert_exercised(&run(&scenario(policies, name), 1).unwrap(), name);
     }
 }

@@ -49,7 +49,10 @@ impl<'a> Builder<'a> {
             };
             for new in shard.changed.iter().filter(is_new) {
                 rows.push(new.digest, RowState::Good, new.text);
-                builder.note_update(new.digest);
+                // Deleting a customer's last key gives it a row without one, and a query for changes cannot show that.
+                if new.is_key() {
+                    builder.note_update(new.digest);
+                }
             }
         })
     }
@@ -73,6 +76,7 @@ impl<'a> Builder<'a> {
                 let (text, state) =
                     builder.changes.terms(new.digest, shard).expect("the read has it");
                 rows.push(new.digest, state, &text);
+                builder.note_update(new.digest);
             }
         })
     }
