@@ -44,7 +44,7 @@ const STRICTER: [(&str, &str); 2] = [
 
 /// The main nginx configuration that wraps the recipe's `/etc/nginx/conf.d` files. Runs as a single process so that
 /// killing it leaves no orphans.
-const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {} http {
+const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {} http { access_log off;
 client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
 include tidegate-*http.conf; include tidegate.conf; }";
 

@@ -600,9 +600,7 @@ async fn on_nginx_a_client_cannot_claim_a_plan() {
 
 #[tokio::test]
 async fn on_other_gateways_an_unknown_key_is_unauthorized() {
-    for (gateway, page) in
-        [(Gateway::Caddy, "caddy"), (Gateway::HaProxy, "haproxy")]
-    {
+    for (gateway, page) in [(Gateway::Caddy, "caddy"), (Gateway::HaProxy, "haproxy")] {
         a_gateway_bills_customers(gateway, page, &[]).await;
     }
 }

@@ -293,8 +293,8 @@ async fn run(seed: u64) {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(2).prepare().await;
     cluster.site().write("token", "the-token-of-services");
     cluster.configure(|spec, config| {
-        let config = config
-            .replace("state_dir = false", &format!("state_dir = 'state-{}'", spec.node));
+        let config =
+            config.replace("state_dir = false", &format!("state_dir = 'state-{}'", spec.node));
         config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n") + SETTINGS
     });
     let customer = |name| {

@@ -48,7 +48,10 @@ struct ColumnsV1 {
 
 /// Atomically replaces the file. Only its owner can read it. Blocks.
 pub(crate) fn write(path: &Path, directory: &Directory) -> io::Result<()> {
-    let snapshot = directory.snapshot.load_full();
+    let snapshot = {
+        let _after_commit = directory.commit.lock();
+        directory.snapshot.load_full()
+    };
     let tables = [&snapshot.keys, &snapshot.customers, &snapshot.former];
     let header = Header {
         version: VERSION,

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use siphasher::sip128::SipHasher13;
 use tidegate_core::policy::{BEARER, DirectoryOutline, split_credential};
+use tokio::sync::Notify;
 
 use super::{
     rows::{Digest, KIND_BYTE},
@@ -25,6 +26,8 @@ pub struct Directory {
     pub(super) snapshot: ArcSwap<Snapshot>,
     /// Held while the snapshot is replaced.
     pub(super) commit: Mutex<()>,
+    /// Signals that the copy lacks a change.
+    pub(crate) is_unsaved: Notify,
     /// `None` until there are rows.
     pub(super) outline: Mutex<Option<Arc<DirectoryOutline>>>,
 }
@@ -39,6 +42,7 @@ impl Directory {
             salt: rand::random(),
             snapshot: ArcSwap::default(),
             commit: Mutex::default(),
+            is_unsaved: Notify::new(),
             outline: Mutex::default(),
         }
     }

@@ -97,6 +97,10 @@ impl Reading {
         let has_changed = next.columns != live.columns
             || !next.keys.is_same(&live.keys)
             || !next.customers.is_same(&live.customers);
+        // Before any check sees the change, so that a stop cannot come in between.
+        if has_changed {
+            directory.is_unsaved.notify_one();
+        }
         directory.snapshot.store(next.into());
         *directory.outline.lock() = Some(outline);
 

@@ -22,7 +22,7 @@ impl NodeCustomers {
         loop {
             tokio::select! {
                 biased;
-                () = self.is_unsaved.notified() => {}
+                () = self.directory.is_unsaved.notified() => {}
                 () = stop.cancelled() => return,
             }
             let (began, file, directory) =
@@ -33,7 +33,7 @@ impl NodeCustomers {
                 if stop.is_cancelled() {
                     return warn!("{} lacks the last changes: {error}", path.display());
                 }
-                self.is_unsaved.notify_one();
+                self.directory.is_unsaved.notify_one();
             }
             let text = error.map(|it| {
                 format!("cannot write {}, so a restart needs the source: {it}", path.display())

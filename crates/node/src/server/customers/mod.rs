@@ -90,7 +90,6 @@ pub(super) struct NodeCustomers {
     /// Requests a full read at once, and one as soon as the source has rested.
     read_now: Notify,
     read_soon: Notify,
-    is_unsaved: Arc<Notify>,
 }
 
 impl NodeCustomers {
@@ -120,7 +119,6 @@ impl NodeCustomers {
             accepts_held: AtomicBool::default(),
             read_now: Notify::new(),
             read_soon: Notify::new(),
-            is_unsaved: Arc::default(),
         }))
     }
 
@@ -258,16 +256,11 @@ impl NodeCustomers {
         accepts_held: bool,
         announce: &Announce,
     ) -> Result<(Report, Option<String>), SourceError> {
-        let (announce, is_unsaved) = (Arc::clone(announce), Arc::clone(&self.is_unsaved));
+        let announce = Arc::clone(announce);
         let commit = move || {
             let reading = read?;
             let since = reading.next_since.clone();
-            let report = reading.commit(accepts_held, clock::unix_millis(), &*announce)?;
-            // A stop ends the task that awaits this thread.
-            if report.has_changed {
-                is_unsaved.notify_one();
-            }
-            Ok((report, since))
+            Ok((reading.commit(accepts_held, clock::unix_millis(), &*announce)?, since))
         };
         let committed: Result<(Report, _), SourceError> = task::spawn_blocking(commit)
             .await
