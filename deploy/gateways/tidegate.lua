@@ -44,9 +44,8 @@ core.register_action("tidegate", { "http-req" }, function(txn)
         headers[name] = received[name] and { received[name][0] }
     end
     -- The node rejects two keys. More could crash HAProxy.
-    local keys = received["x-api-key"]
-    if keys then
-        headers["x-api-key"] = { keys[0], keys[1] }
+    for _, name in ipairs({ "x-api-key", "authorization" }) do
+        headers[name] = received[name] and { received[name][0], received[name][1] }
     end
 
     local response = ask("/v1/authorize", headers)

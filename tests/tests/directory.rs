@@ -152,6 +152,44 @@ async fn every_api_charges_the_customer_of_a_key_in_all_regions() {
 }
 
 #[tokio::test]
+async fn a_refund_counts_once_across_policies_and_a_name_stays_ambiguous() {
+    let plan = |tier| {
+        format!(
+            "[[policy]]\nname = '{tier}'\nmatch.tier = '{tier}'\nkey = ['customer']\nlabels = ['customer']\n\
+             limit = [{{ name = 'quota', quota = 500, window = '400d' }}]\n"
+        )
+    };
+    let login = plan("user").replace("match.tier = 'user'", "match.user = '**'").replace("customer", "user");
+    let mut cluster =
+        ClusterBuilder::new(&["eu"], &(plan("free") + &plan("pro") + &login)).redis(1).prepare().await;
+    cluster.site().write("customers.csv", ROWS);
+    cluster.site().write("token", "the-token-of-services");
+    cluster.configure(|_, config| {
+        config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n") + FROM_FILE
+    });
+    cluster.start_all().await;
+    let node = cluster.node("eu-0");
+
+    let window = &node.check_raw(&key("secret-1"), 100).await.json()["limits"][0]["window_id"];
+    let refund = json!({ "attributes": { "api_key": "secret-1" }, "cost": 30, "window_id": window });
+    let headers = [("authorization", "Bearer the-token-of-services"), ("idempotency-key", "r")];
+    assert_eq!(post(node, "/v1/refund", &headers, refund.clone()).await["settled"], true);
+    cluster.site().write("customers.csv", &ROWS.replace("acme,free,", "acme,pro,600"));
+    wait_for_quota(node, "secret-1", 600).await;
+    assert!(node.check(&key("secret-1"), 100).await.allowed);
+    assert_eq!(post(node, "/v1/refund", &headers, refund).await["settled"], true);
+    assert_eq!(node.usage(&key("secret-1")).await.unwrap()["used"], 100);
+
+    assert!(node.check(&[("user", "acme")], 1).await.allowed);
+    eventually(SOON, "the name is ambiguous", async || {
+        let output = format!("{:?}", command(node, "credit acme --amount 1").await);
+        ensure(output.contains("several callers have this name"), || output)
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn an_imported_customer_has_its_contract_and_its_tier_before_its_first_request() {
     let policies = POLICIES
         .replace(r#""400d" }]"#, r#""400d" }, { name = "rate", quota = 6, window = "1m" }]"#)
@@ -573,6 +611,7 @@ async fn a_gateway_bills_customers(gateway: Gateway, page: &str, changes: &[(&st
     files.insert("customers.csv".into(), ROWS.into());
     let node = files.get_mut("node.toml").expect("every page has it");
     *node = node.replace("[identity]\n", &format!("{FROM_FILE}[identity]\n"));
+    node.push_str("headers.api_key = ['X-API-Key', 'Authorization']\n");
     node.push_str("headers.tier = 'X-Tier'\nheaders.customer = 'X-Customer'\n");
     let setup = GatewaySetup::start_from(gateway, files, changes).await;
 
@@ -588,8 +627,10 @@ async fn a_gateway_bills_customers(gateway: Gateway, page: &str, changes: &[(&st
     for api_key in ["secret-1", "secret-2", "secret-1", "secret-3"] {
         statuses.push(status(api_key).await);
     }
-    assert_eq!(statuses, [200, 200, 429, 200]);
-    wait_for_bill(&setup.node().node, json!({ "acme": 2, "globex": 1 })).await;
+    let bearer = ["Authorization: Bearer secret-3"];
+    statuses.push(setup.request(Ipv4Addr::LOCALHOST, "GET /orders", &bearer, "").await.status);
+    assert_eq!(statuses, [200, 200, 429, 200, 200]);
+    wait_for_bill(&setup.node().node, json!({ "acme": 2, "globex": 2 })).await;
 }
 
 #[tokio::test]

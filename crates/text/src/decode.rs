@@ -48,6 +48,7 @@ pub struct TextReader<R> {
     /// Whether invalid bytes follow the unread text.
     is_malformed: bool,
     is_finished: bool,
+    is_lossy: bool,
     line_breaks: usize,
     bytes_read: u64,
     max_bytes: u64,
@@ -63,14 +64,25 @@ impl<R: Read> TextReader<R> {
             unread: 0..0,
             is_malformed: false,
             is_finished: false,
+            is_lossy: false,
             line_breaks: 0,
             bytes_read: 0,
             max_bytes: u64::MAX,
         }
     }
 
+    /// Yields U+FFFD for invalid bytes, instead of an error.
+    #[must_use]
+    pub fn lossy(self) -> Self {
+        Self { is_lossy: true, ..self }
+    }
+
     fn decode_more(&mut self) -> io::Result<()> {
         if mem::take(&mut self.is_malformed) {
+            if self.is_lossy {
+                self.unread = 0..char::REPLACEMENT_CHARACTER.encode_utf8(&mut self.buffer).len();
+                return Ok(());
+            }
             let (line, encoding) = (self.line_breaks + 1, self.decoder.encoding().name());
             let message = format!("line {line} is not valid {encoding}: save the file as UTF-8");
             return Err(io::Error::new(ErrorKind::InvalidData, message));

@@ -62,24 +62,19 @@ impl Directory {
         self.snapshot.load().held()
     }
 
-    /// The digests that the row of a check's key may have. A row may include a scheme other than `Bearer`.
     #[inline]
-    pub(super) fn digests_of_key(&self, key: &str) -> impl Iterator<Item = Digest> {
-        let key = bare(key);
-        let (other_scheme, rest) = split_credential(key);
-        [key].into_iter().chain(other_scheme.map(|_| rest)).map(|key| {
-            if self.is_hashed {
-                self.salted(digest(&SHA256, key.as_bytes()).as_ref(), 0)
-            } else {
-                self.salted(key.as_bytes(), 0)
-            }
-        })
+    pub(super) fn digest_of_key(&self, key: &str) -> Digest {
+        if self.is_hashed {
+            self.salted(digest(&SHA256, key.as_bytes()).as_ref(), 0)
+        } else {
+            self.salted(key.as_bytes(), 0)
+        }
     }
 
     /// The digest of a row's key column, or `None` if that should be a SHA-256 digest, and is not.
     pub(super) fn digest_of_cell(&self, cell: &str) -> Option<Digest> {
         if !self.is_hashed {
-            return self.digests_of_key(cell).next();
+            return Some(self.digest_of_key(bare(cell)));
         }
         // PostgreSQL writes a `bytea` with this prefix.
         let hash = HEXLOWER_PERMISSIVE.decode(cell.trim_start_matches("\\x").as_bytes()).ok()?;
@@ -99,9 +94,27 @@ impl Directory {
     }
 }
 
-/// Removes a key's padding and `Bearer`, since an application may pass the `Authorization` header as it is.
+/// How much of a check's key must go to leave the key of its row.
+#[derive(Clone, Copy)]
+pub(super) enum KeyForm {
+    /// Its padding and `Bearer`, since an application may pass the `Authorization` header as it is.
+    Bare,
+    /// Any other scheme too. This comes second, because a row may include such a scheme.
+    WithoutScheme,
+}
+
+impl KeyForm {
+    #[inline]
+    pub(super) fn of(self, key: &str) -> &str {
+        match self {
+            Self::Bare => bare(key),
+            Self::WithoutScheme => split_credential(bare(key)).1,
+        }
+    }
+}
+
 #[inline]
-pub(super) fn bare(key: &str) -> &str {
+fn bare(key: &str) -> &str {
     match split_credential(key.trim_ascii()) {
         (Some(BEARER), key) => key,
         _ => key.trim_ascii(),

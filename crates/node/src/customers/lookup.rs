@@ -6,7 +6,7 @@ use tidegate_core::policy::{Attributes, CUSTOMER, DescriptorEntry, Lookup, QUOTA
 
 use super::{
     cells::{CUSTOMER_ID, Column, Role, cell},
-    directory::{Directory, bare},
+    directory::{Directory, KeyForm},
     rows::{Digest, Row},
     snapshot::{Snapshot, replaced_at},
 };
@@ -106,12 +106,24 @@ impl Directory {
         };
 
         let sent = value_of(&self.by);
-        let key = sent.and_then(|key| {
-            self.digests_of_key(key).find_map(|it| snapshot.find(TableName::Keys, it, former_at))
-        });
+        let named = value_of(CUSTOMER).filter(|_| self.by != CUSTOMER);
+        let find_key = |former_at| {
+            [KeyForm::Bare, KeyForm::WithoutScheme].into_iter().find_map(|form| {
+                let digest = self.digest_of_key(form.of(sent?));
+                Some((snapshot.find(TableName::Keys, digest, former_at)?, form))
+            })
+        };
+        // A check under a removed key is billed to the customer that it names, so its report must be too.
+        let is_of_named = |(key, _): &(RowRef, KeyForm)| {
+            let owner = cell(snapshot.row(*key).text, CUSTOMER_ID);
+            named.zip(owner).is_none_or(|(named, owner)| named == owner)
+        };
+        let (key, form) =
+            find_key(None).or_else(|| find_key(Some(former_at?)).filter(is_of_named)).unzip();
+
         let name = match key {
             Some(key) => cell(snapshot.row(key).text, CUSTOMER_ID),
-            None => value_of(CUSTOMER).filter(|_| self.by != CUSTOMER),
+            None => named,
         };
         let terms = name.and_then(|name| {
             snapshot.find(TableName::Customers, self.digest_of_customer(name), former_at)
@@ -122,33 +134,34 @@ impl Directory {
             (None, Some(_), None) if !self.allows_unknown_keys => Some(Lookup::UnknownKey),
             (None, ..) => None,
         };
-        let has_padded_key = sent.is_some_and(|key| bare(key).len() < key.len());
+        let form = form.unwrap_or(KeyForm::Bare);
+        let key_form = sent.filter(|key| form.of(key).len() < key.len()).map(|_| form);
         CustomerRow(Some(Found {
             directory: Arc::clone(self),
             snapshot,
             key,
             terms,
             result,
-            has_padded_key,
+            key_form,
         }))
     }
 }
 
 /// The name or value of an attribute.
 pub trait AttributeText<'a>: AsRef<str> + From<&'a str> {
-    /// Removes a key's scheme and padding.
-    fn make_bare(&mut self);
+    /// Keeps only a part of it.
+    fn shorten(&mut self, part: impl Fn(&str) -> &str);
 }
 
 impl<'a> AttributeText<'a> for &'a str {
-    fn make_bare(&mut self) {
-        *self = bare(self);
+    fn shorten(&mut self, part: impl Fn(&str) -> &str) {
+        *self = part(self);
     }
 }
 
 impl<'a> AttributeText<'a> for Cow<'a, str> {
-    fn make_bare(&mut self) {
-        *self = bare(self).to_owned().into();
+    fn shorten(&mut self, part: impl Fn(&str) -> &str) {
+        *self = part(self).to_owned().into();
     }
 }
 
@@ -184,8 +197,8 @@ struct Found {
     key: Option<RowRef>,
     terms: Option<RowRef>,
     result: Option<Lookup>,
-    /// Whether the request's key has a scheme or padding.
-    has_padded_key: bool,
+    /// `None` if the request's key has no scheme or padding to remove.
+    key_form: Option<KeyForm>,
 }
 
 impl Found {
@@ -237,10 +250,10 @@ impl CustomerRow {
     pub fn add_to<'a, T: AttributeText<'a>>(&'a self, attributes: &mut Vec<(T, T)>) {
         let Some(found) = &self.0 else { return };
         // Otherwise each spelling of a key would have its own quota.
-        if found.has_padded_key {
+        if let Some(form) = found.key_form {
             let keys =
                 attributes.iter_mut().filter(|(name, _)| name.as_ref() == found.directory.by);
-            keys.for_each(|(_, key)| key.make_bare());
+            keys.for_each(|(_, key)| key.shorten(|key| form.of(key)));
         }
         attributes.retain(|(name, _)| {
             !name.as_ref().starts_with(QUOTA_PREFIX)
@@ -270,8 +283,8 @@ impl CustomerRow {
                 own if own.is_some() || found.snapshot.is_claim(name, trusted) => {
                     *value = NO_VALUE.as_bytes()
                 }
-                _ if found.has_padded_key && *name == found.directory.by => {
-                    *value = str::from_utf8(value).map_or(value, |key| bare(key).as_bytes());
+                _ if let Some(form) = found.key_form && *name == found.directory.by => {
+                    *value = str::from_utf8(value).map_or(value, |key| form.of(key).as_bytes());
                 }
                 _ => {}
             }

@@ -24,9 +24,13 @@ pub(super) const OF_REQUEST: [&str; 5] = ["domain", "ip", "method", "remote_addr
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HeaderError {
     #[error(
-        "it has no column `{0}`: name the key's column like that, or set `customers.by`. A file's first row must be its header"
+        "it has no column `{0}`: name the key's column like that, or set `customers.by`. A file must not be empty, and its first row must be its header"
     )]
     NoKey(String),
+    #[error(
+        "it has lost the column `customer`, which policies use: restore it, or first change those policies"
+    )]
+    NoCustomer,
     #[error("it has two columns named `{0}`: rename one")]
     Repeated(String),
     #[error(
@@ -48,6 +52,8 @@ pub(super) enum RowError {
         "`{0}` is longer than {MAX_CELL_BYTES} bytes, or has a line break, a NUL or a formula's error"
     )]
     NotAValue(String),
+    #[error("`{0}` is not valid UTF-8: save the file as UTF-8")]
+    NotUtf8(String),
     #[error(
         "`{0}` must be a date such as 2026-03-17, whose day cannot be taken for its month, a timestamp, or Unix seconds"
     )]
@@ -57,7 +63,7 @@ pub(super) enum RowError {
     #[error("`{0}`: {1}")]
     Uncountable(String, QuotaError),
     #[error(
-        "it has no `{0}`, which its plan needs: give customers without a subscription a fixed date"
+        "it has no `{0}`, which its plan needs: check the customer's spelling, or give customers without a subscription a fixed date"
     )]
     Undated(String),
     #[error("it repeats a key with other values: keep one row for each key")]
@@ -128,6 +134,12 @@ impl RowParser {
             return Err(HeaderError::Repeated((*name).into()));
         }
 
+        // Without customers, every key would pass unbilled.
+        let had_customers = known.used().any(|column| column.name == CUSTOMER);
+        if had_customers && customer.is_none() && needs.policies.used_attributes().contains(&CUSTOMER) {
+            return Err(HeaderError::NoCustomer);
+        }
+
         // A column that the source has lost keeps its role for now, so that its cells count as emptied.
         let mut columns = known.clone();
         for column in &mut columns.0 {
@@ -159,6 +171,15 @@ impl RowParser {
         Ok(Self { columns, outline, headings, key, customer, commas_group: false, fields, needs })
     }
 
+    /// The customer's cell, unless it may have moved. A key by itself has an empty one.
+    pub(super) fn customer_of<'a>(&self, cells: &[&'a str]) -> Option<&'a str> {
+        let at = self.customer?;
+        let is_alone = (0..cells.len()).all(|at| at == self.key || cell::value(cells[at]).is_empty());
+        // A comma too many can only move the cells after it.
+        let is_in_place = cells.len() <= self.headings.len() || at.max(self.key) == 1;
+        if is_alone { Some("") } else { cells.get(at).filter(|_| is_in_place).map(|name| cell::value(name)) }
+    }
+
     /// Replaces `row` with the values of these cells.
     pub(super) fn parse(&self, cells: &[&str], row: &mut ParsedRow) -> Result<(), RowError> {
         if cells.len() != self.headings.len() {
@@ -183,6 +204,9 @@ impl RowParser {
             || cell::is_formula_error(value)
         {
             return Err(RowError::NotAValue(name()));
+        }
+        if value.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(RowError::NotUtf8(name()));
         }
         if field.is_date {
             return Some(cell::date(value))

@@ -95,8 +95,8 @@ pub struct Reading {
     pub(super) parser: Option<RowParser>,
     pub(super) keys: Staged,
     pub(super) customers: Staged,
-    /// The customers with a row that lacks a date, which another of their rows may have.
-    undated: HashMap<Digest, (Place, ColumnId)>,
+    /// The customers with rows that lack a date, which another of their rows may have, and the keys of those rows.
+    undated: HashMap<Digest, (Place, ColumnId, Vec<Digest>)>,
     /// A file's last row and its line, if that has no line ending. The file may have been cut within it.
     pub(super) unterminated: Option<(Vec<String>, u64)>,
     rows: usize,
@@ -192,6 +192,9 @@ impl Reading {
         let digest = match self.directory.digest_of_cell(key) {
             _ if key.is_empty() => Ok(None),
             _ if cell::is_formula_error(key) => Err(RowError::NotAValue(self.directory.by.clone())),
+            _ if key.contains(char::REPLACEMENT_CHARACTER) => {
+                Err(RowError::NotUtf8(self.directory.by.clone()))
+            }
             digest => digest.map(Some).ok_or(RowError::NotADigest),
         };
         let is_digest = self.directory.is_hashed && digest.is_ok();
@@ -210,13 +213,7 @@ impl Reading {
         cells: &[&str],
         place: impl Fn() -> Place,
     ) {
-        let parser = self.parser();
-        // In a row with too many cells, the customer's may have moved.
-        let name = parser
-            .customer
-            .and_then(|at| cells.get(at))
-            .filter(|_| cells.len() <= parser.headings.len());
-        let name = name.map(|name| cell::value(name));
+        let name = self.parser().customer_of(cells);
         let customer = name
             .filter(|name| !name.is_empty())
             .map(|name| self.directory.digest_of_customer(name));
@@ -258,7 +255,8 @@ impl Reading {
         parser.parse(cells, row)?;
         match (parser.missing_date(row), customer) {
             (Some(date), Some(customer)) => {
-                _ = self.undated.entry(customer).or_insert_with(|| (place(), date))
+                let entry = self.undated.entry(customer).or_insert_with(|| (place(), date, Vec::new()));
+ entry.2.push(key);
             }
             (Some(date), None) => return Err(undated(parser, date)),
             (None, _) => {}
@@ -314,8 +312,8 @@ impl Reading {
     /// Reports the customers that lack a date in all their rows. Those in `partial` have rows beyond this read.
     pub(super) fn flag_undated(&mut self, partial: &HashSet<Digest>) {
         let mut undated_rows: Vec<_> = self.undated.drain().collect();
-        undated_rows.sort_unstable_by_key(|(_, (place, _))| *place);
-        for (customer, (place, date)) in undated_rows {
+        undated_rows.sort_unstable_by_key(|(_, (place, ..))| *place);
+        for (customer, (place, date, keys)) in undated_rows {
             let known = self.base.customers.get(&customer).filter(|_| partial.contains(&customer));
             let mut texts = self
                 .customers
@@ -325,6 +323,11 @@ impl Reading {
                 .chain(known.map(|row| row.text));
             if !texts.any(|text| cells::cell(text, date).is_some()) {
                 self.customers.shard_mut(&customer).flag(&customer, Flag::Invalid);
+                // Without good terms to fall back on, every request under these keys would be rejected.
+                let last = self.base.customers.get(&customer);
+                if last.is_none_or(|row| cells::cell(row.text, date).is_none()) {
+                    keys.iter().for_each(|key| self.spare(key));
+                }
                 let error = undated(self.parser(), date);
                 self.invalid.add(|| place, &error);
             }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     engine::EpochCounts,
     ids::{Caller, RegionNumber, Secret},
-    policy::{
+    policy::{CUSTOMER, 
         Algorithm, Attributes, BilledCount, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet,
         QUOTA_PREFIX, Scope, attribute, resembled_column, spelled_as,
     },
@@ -165,6 +165,10 @@ pub(super) enum RowError {
          pass --force"
     )]
     Unlisted,
+    #[error("the customer directory does not know this customer: correct its name, or give its billing date")]
+    UnlistedWithoutDate,
+    #[error("its key belongs to another customer: correct the row")]
+    OtherCustomer,
     #[error("column `{name}` appears twice: keep one")]
     RepeatedColumn { name: String },
     #[error(
@@ -205,6 +209,7 @@ impl RowError {
                 | Self::AlteredLabels
                 | Self::MissingKey { .. }
                 | Self::Unlisted
+                | Self::UnlistedWithoutDate
         )
     }
 }
@@ -324,9 +329,19 @@ impl Resolver<'_> {
                 .and_then(CustomerDirectory::outline)
                 .is_some_and(|it| it.should_list(self.policy, &attributes));
         if let Some(terms) = &terms {
-            is_unlisted = !self.add_terms(&mut attributes, &borrowed(terms));
+            let listed = borrowed(terms);
+            let [named, owner] = [&attributes, &listed].map(|it| attribute(it, CUSTOMER).filter(|name| !name.is_empty()));
+            if named.zip(owner).is_some_and(|(named, owner)| named != owner) {
+                return Err(RowError::OtherCustomer);
+            }
+            is_unlisted = !self.add_terms(&mut attributes, &listed);
             contract = contract.filter(|_| !self.policy.has_column_for(self.limit));
         } else if row.is_migration() {
+            // The directory would have supplied the date, so the name is more likely wrong than the file's columns.
+            let lacks = |date| attribute(&attributes, date).is_none_or(str::is_empty);
+            if is_unlisted && self.limit.anchor.as_deref().is_some_and(lacks) {
+                return Err(RowError::UnlistedWithoutDate);
+            }
             self.check_values(&attributes)?;
         }
 
@@ -493,11 +508,14 @@ impl Resolver<'_> {
             return Err(RowError::RepeatedColumn { name: (*name).to_owned() });
         }
 
-        // A file that names customers needs no keys.
-        let by =
-            self.directory.and_then(CustomerDirectory::outline).map(|outline| outline.by.clone());
-        let is_missing =
-            |name: &&String| !seen.contains(name.as_str()) && Some(*name) != by.as_ref();
+        // A file that names keys or customers needs none of the directory's other columns.
+        let outline = self.directory.and_then(CustomerDirectory::outline);
+        let is_supplied = |name: &str| {
+            outline.as_ref().is_some_and(|it| {
+                name == it.by || it.adds(name) && (seen.contains(&*it.by) || seen.contains(CUSTOMER))
+            })
+        };
+        let is_missing = |name: &&String| !seen.contains(name.as_str()) && !is_supplied(name);
         let missing: Vec<_> = known.iter().filter(is_missing).map(String::as_str).collect();
         let mut unused = seen.iter().filter(|name| !known.contains(**name));
         match unused.find_map(|name| Some((name, resembled_column(name, &missing)?))) {

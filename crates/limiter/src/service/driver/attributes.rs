@@ -5,7 +5,7 @@ use std::ptr;
 
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict, PlanError},
-    policy::Policy,
+    policy::{Lookup, Policy},
     time::MonoTime,
 };
 use tracing::warn;
@@ -20,7 +20,8 @@ impl Limiter {
     /// The names of the attributes that checks have sent since this node started, or `None` if there are too many.
     pub(crate) fn attribute_names(&self) -> Option<Vec<String>> {
         let names = self.0.attribute_names.load();
-        (names.len() < MAX_NAMES).then(|| names.iter().map(ToString::to_string).collect())
+        let shown = names.iter().filter(|name| ***name != *Lookup::ATTRIBUTE);
+        (names.len() < MAX_NAMES).then(|| shown.map(ToString::to_string).collect())
     }
 
     #[inline]

@@ -33,6 +33,8 @@ impl Limiter {
             Ok(StoreReply::Repeated { now, first, .. }) => {
                 Some(clock::duration(now.since(first.at)))
             }
+            // A refund has used the key, and the store does not say when.
+            Ok(StoreReply::IdempotencyMismatch { .. }) => Some(Duration::ZERO),
             _ => None,
         }
     }

@@ -19,7 +19,7 @@ use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
 use super::callers::problem;
-use super::selector::{Labels, NamedCaller, Resolver, Target, audit_event, tier_warning};
+use super::selector::{Labels, NamedCaller, Resolver, Target, audit_event, require_one_period, tier_warning};
 use crate::{
     api::{
         choice::ChoiceError,
@@ -116,7 +116,7 @@ pub(super) async fn credit(
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };
-    let mut targets = resolver.targets(named.selector(&attributes)?).await?;
+    let mut targets = resolver.limits(named.selector(&attributes)?).await?;
 
     // Burst limits cannot be credited, so they do not make the request ambiguous.
     if targets.iter().any(|(_, limit)| limit.algorithm == Algorithm::FixedWindow) {
@@ -131,6 +131,7 @@ pub(super) async fn credit(
     if !force {
         require_known(&fleet, &customers, target).await?;
     }
+    require_one_period(target)?;
 
     let key = idempotency_key.as_deref();
     let pending = async {
@@ -176,9 +177,11 @@ async fn require_known(
         return Ok(());
     }
 
-    let usage = fleet.usage_of(caller).await.map_err(|error| problem(&error))?;
-    if usage.limits.iter().any(|entry| *entry.limit == *limit.name && entry.used > 0) {
-        return Ok(());
+    if caller.require_date(limit).is_ok() {
+        let usage = fleet.usage_of(caller).await.map_err(|error| problem(&error))?;
+        if usage.limits.iter().any(|entry| *entry.limit == *limit.name && entry.used > 0) {
+            return Ok(());
+        }
     }
     let subject = if row.is_found() { "billing day" } else { "customer" };
     let detail = format!(

@@ -60,9 +60,11 @@ impl NamedCaller {
         mut given: Labels,
     ) -> Self {
         // The directory also knows the customers that have sent no request yet.
-        let is_listed = |name: &mut String| customers.find(&[(CUSTOMER, name.as_str())]).is_found();
-        if id.is_none() && given.is_empty() {
-            given.extend(name.take_if(is_listed).map(|name| (CUSTOMER.to_owned(), name)));
+        if let Some(own) = name.as_deref().filter(|_| id.is_none() && given.is_empty())
+            && customers.find(&[(CUSTOMER, own)]).is_found()
+            && !has_namesake(fleet, own).await
+        {
+            given.extend(name.take().map(|name| (CUSTOMER.to_owned(), name)));
         }
         if let Some(fleet) = fleet.filter(|_| customers.by().is_none()) {
             let counted = counted_key(fleet.limiter(), &as_attributes(&given)).await;
@@ -108,6 +110,17 @@ impl NamedCaller {
             )),
         }
     }
+}
+
+/// Whether a caller other than this customer has its name among its labels, such as a user with the same number.
+async fn has_namesake(fleet: Option<&Fleet>, customer: &str) -> bool {
+    let Some(fleet) = fleet else { return false };
+    let is_namesake = |labels: &Labels| {
+        labels.get(CUSTOMER).is_none_or(|own| own != customer)
+            && identifying(labels).any(|(_, value)| value == customer)
+    };
+    let found = fleet.search_exact(customer).await;
+    found.is_ok_and(|found| found.callers.iter().any(|caller| is_namesake(&caller.labels)))
 }
 
 /// How a request identifies a caller.

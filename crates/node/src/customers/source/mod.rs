@@ -3,7 +3,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tidegate_text::{CsvReader, CsvRow};
+use tidegate_text::{CsvReader, CsvRow, TextReader};
 use tokio::task;
 
 use super::{Directory, Needs, Reading, reading::Extent};
@@ -55,8 +55,9 @@ pub(super) fn read_file(path: &Path, reading: &mut Reading) -> Result<(), Source
         }
         _ => SourceError::Unreachable(error.to_string()),
     };
-    let mut file =
-        tidegate_text::open(path, MAX_FILE_BYTES).and_then(CsvReader::new).map_err(failed)?;
+    // A name in another encoding must not keep the other rows from applying.
+    let text = tidegate_text::open(path, MAX_FILE_BYTES).map(TextReader::lossy);
+    let mut file = text.and_then(CsvReader::new).map_err(failed)?;
     let delimiter = char::from(file.delimiter());
     // Where the comma is the decimal mark, spreadsheets separate cells with semicolons.
     reading.set_header(

@@ -400,3 +400,72 @@ fn warnings_name_what_does_not_fit_the_policies() {
         assert!(found.contains(expected) && !found.contains("secret"), "{to}: {found}");
     }
 }
+
+#[test]
+fn every_spelling_of_a_key_is_counted_as_its_row() {
+    let customers = customers(&loaded(&format!("{ROWS}Token abc,acme,,,\n")));
+    let counted = |key| {
+        let sent = [("api_key", key)];
+        let row = customers.find(&sent);
+        assert!(row.is_found(), "{key}");
+        row.added_to(&sent)[0].1.to_owned()
+    };
+    for key in [" secret-1", "Token secret-1", "api-key secret-1", "Bearer Bearer secret-1"] {
+        assert_eq!(counted(key), "secret-1");
+    }
+    assert_eq!(counted("Bearer Token abc"), "Token abc");
+}
+
+#[test]
+fn a_source_that_loses_its_customers_changes_nothing() {
+    let directory = loaded(ROWS);
+    let renamed = ROWS.replace("customer", "owner_id");
+    assert!(read(&directory, Extent::All, &renamed).err().unwrap().contains("lost the column"));
+    assert_eq!(row(&directory, "secret-1"), ACME);
+}
+
+#[test]
+fn usage_under_a_removed_key_belongs_to_the_customer_that_it_names() {
+    let directory = loaded(ROWS);
+    read(&directory, Extent::All, &ROWS.replace("secret-1", "secret-9")).unwrap();
+    for name in ["acme", "globex", "hooli"] {
+        let sent = [("api_key", "secret-1"), ("customer", name)];
+        let of_usage = customers(&directory).find_for_usage(&sent, 1);
+        assert_eq!(describe(&of_usage, &sent), resolve(&directory, &sent));
+    }
+}
+
+#[test]
+fn a_row_without_a_customer_revokes_its_key_whatever_its_length() {
+    for line in ["secret-2", "secret-2,", "secret-2,,,,,", "secret-2,,pro,2026-05-02,Globex, Inc"] {
+        let directory = loaded(ROWS);
+        read(&directory, Extent::All, &ROWS.replace("secret-2,globex,,2026-05-02,", line)).unwrap();
+        assert_eq!(row(&directory, "secret-2"), "unknown", "{line}");
+    }
+}
+
+#[test]
+fn a_key_does_not_move_to_a_customer_without_a_date() {
+    let directory = loaded(ROWS);
+    let rows = format!("{HEADER}\nsecret-1,Acme,,,\nsecret-2,globex,,2026-05-02,\nnew,solo,pro,,\n");
+    assert_eq!(read(&directory, Extent::All, &rows).unwrap().invalid.count, 2);
+    assert_eq!([row(&directory, "secret-1"), row(&directory, "new")], [ACME, "unknown"]);
+}
+
+#[test]
+fn another_encoding_harms_only_the_rows_that_it_changes() {
+    let directory = loaded(ROWS);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let rows = b"api_key,customer,since,name\nk1,acme,2026-03-17,M\xfcller\nk2,M\xfcller,2026-03-17,\n";
+    fs::write(&file, rows).unwrap();
+    let needs = Needs::of(parsed(POLICIES), None).into();
+    let mut reading = Reading::begin(&directory, Extent::All, needs);
+    read_file(file.path(), &mut reading).unwrap();
+
+    let invalid = reading.commit(false, 0, |_| ()).unwrap().invalid.to_string();
+    assert!(invalid.ends_with("1 in total:\nline 3: `customer` is not valid UTF-8: save the file as UTF-8"), "{invalid}");
+    assert_eq!(
+        ["k1", "k2", "secret-1"].map(|key| row(&directory, key)),
+        ["customer=acme since=2026-03-17", "unknown", "unknown"]
+    );
+}
