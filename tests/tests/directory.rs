@@ -159,9 +159,13 @@ async fn a_refund_counts_once_across_policies_and_a_name_stays_ambiguous() {
              limit = [{{ name = 'quota', quota = 500, window = '400d' }}]\n"
         )
     };
-    let login = plan("user").replace("match.tier = 'user'", "match.user = '**'").replace("customer", "user");
-    let mut cluster =
-        ClusterBuilder::new(&["eu"], &(plan("free") + &plan("pro") + &login)).redis(1).prepare().await;
+    let login = plan("user")
+        .replace("match.tier = 'user'", "match.user = '**'")
+        .replace("customer", "user");
+    let mut cluster = ClusterBuilder::new(&["eu"], &(plan("free") + &plan("pro") + &login))
+        .redis(1)
+        .prepare()
+        .await;
     cluster.site().write("customers.csv", ROWS);
     cluster.site().write("token", "the-token-of-services");
     cluster.configure(|_, config| {
@@ -171,7 +175,8 @@ async fn a_refund_counts_once_across_policies_and_a_name_stays_ambiguous() {
     let node = cluster.node("eu-0");
 
     let window = &node.check_raw(&key("secret-1"), 100).await.json()["limits"][0]["window_id"];
-    let refund = json!({ "attributes": { "api_key": "secret-1" }, "cost": 30, "window_id": window });
+    let refund =
+        json!({ "attributes": { "api_key": "secret-1" }, "cost": 30, "window_id": window });
     let headers = [("authorization", "Bearer the-token-of-services"), ("idempotency-key", "r")];
     assert_eq!(post(node, "/v1/refund", &headers, refund.clone()).await["settled"], true);
     cluster.site().write("customers.csv", &ROWS.replace("acme,free,", "acme,pro,600"));

@@ -106,6 +106,12 @@ impl HttpProblem {
         Self { status: StatusCode::BAD_REQUEST, detail, errors }
     }
 
+    /// Describes it in one line, with each of its errors.
+    pub fn in_full(&self) -> String {
+        let errors: Vec<_> = self.errors.iter().map(ToString::to_string).collect();
+        if errors.is_empty() { self.detail.clone() } else { errors.join("; ") }
+    }
+
     /// Creates a 400 for one invalid field.
     pub fn field(field: impl Into<String>, message: impl Into<String>) -> Self {
         Self::malformed(vec![FieldError { field: field.into(), message: message.into() }])

@@ -208,7 +208,9 @@ impl Policy {
         // A directory may call its customers `tenant`, for example, and an application may then send that.
         let is_named = outline.names_all_callers(self) && !self.is_anonymous(attributes);
         let mut others = self.matches.iter().filter(|one| !outline.adds(&one.attribute));
-        !is_named && self.is_for_caller(attributes) && others.all(|one| one.covers(attributes, route, budget))
+        !is_named
+            && self.is_for_caller(attributes)
+            && others.all(|one| one.covers(attributes, route, budget))
     }
 
     /// Whether the directory has a column with quotas for one of its limits.

@@ -124,8 +124,7 @@ pub(crate) fn explain(arguments: &Explain) -> Result<Exit, CliError> {
     let (attributes, row) = match request.read(&gateway, &customers, &policies) {
         Ok(read) => read,
         Err(problem) => {
-            let errors: Vec<_> = problem.errors.iter().map(ToString::to_string).collect();
-            let cause = if errors.is_empty() { problem.detail } else { errors.join("; ") };
+            let cause = problem.in_full();
             output::line(&sanitize(&format!("A gateway's check is rejected: {cause}")));
             return Ok(Exit::No);
         }

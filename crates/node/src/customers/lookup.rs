@@ -283,7 +283,9 @@ impl CustomerRow {
                 own if own.is_some() || found.snapshot.is_claim(name, trusted) => {
                     *value = NO_VALUE.as_bytes()
                 }
-                _ if let Some(form) = found.key_form && *name == found.directory.by => {
+                _ if let Some(form) = found.key_form
+                    && *name == found.directory.by =>
+                {
                     *value = str::from_utf8(value).map_or(value, |key| form.of(key).as_bytes());
                 }
                 _ => {}

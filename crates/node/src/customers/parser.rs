@@ -136,7 +136,10 @@ impl RowParser {
 
         // Without customers, every key would pass unbilled.
         let had_customers = known.used().any(|column| column.name == CUSTOMER);
-        if had_customers && customer.is_none() && needs.policies.used_attributes().contains(&CUSTOMER) {
+        if had_customers
+            && customer.is_none()
+            && needs.policies.used_attributes().contains(&CUSTOMER)
+        {
             return Err(HeaderError::NoCustomer);
         }
 
@@ -174,10 +177,15 @@ impl RowParser {
     /// The customer's cell, unless it may have moved. A key by itself has an empty one.
     pub(super) fn customer_of<'a>(&self, cells: &[&'a str]) -> Option<&'a str> {
         let at = self.customer?;
-        let is_alone = (0..cells.len()).all(|at| at == self.key || cell::value(cells[at]).is_empty());
+        let is_alone =
+            (0..cells.len()).all(|at| at == self.key || cell::value(cells[at]).is_empty());
         // A comma too many can only move the cells after it.
         let is_in_place = cells.len() <= self.headings.len() || at.max(self.key) == 1;
-        if is_alone { Some("") } else { cells.get(at).filter(|_| is_in_place).map(|name| cell::value(name)) }
+        if is_alone {
+            Some("")
+        } else {
+            cells.get(at).filter(|_| is_in_place).map(|name| cell::value(name))
+        }
     }
 
     /// Replaces `row` with the values of these cells.

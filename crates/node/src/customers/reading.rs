@@ -255,8 +255,9 @@ impl Reading {
         parser.parse(cells, row)?;
         match (parser.missing_date(row), customer) {
             (Some(date), Some(customer)) => {
-                let entry = self.undated.entry(customer).or_insert_with(|| (place(), date, Vec::new()));
- entry.2.push(key);
+                let entry =
+                    self.undated.entry(customer).or_insert_with(|| (place(), date, Vec::new()));
+                entry.2.push(key);
             }
             (Some(date), None) => return Err(undated(parser, date)),
             (None, _) => {}

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     engine::EpochCounts,
     ids::{Caller, RegionNumber, Secret},
-    policy::{CUSTOMER, 
-        Algorithm, Attributes, BilledCount, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet,
-        QUOTA_PREFIX, Scope, attribute, resembled_column, spelled_as,
+    policy::{
+        Algorithm, Attributes, BilledCount, CUSTOMER, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy,
+        PolicySet, QUOTA_PREFIX, Scope, attribute, resembled_column, spelled_as,
     },
     store::{Counts, EpochTag},
     time::{Anchor, ClusterTime, Window, WindowId},
@@ -165,7 +165,9 @@ pub(super) enum RowError {
          pass --force"
     )]
     Unlisted,
-    #[error("the customer directory does not know this customer: correct its name, or give its billing date")]
+    #[error(
+        "the customer directory does not know this customer: correct its name, or give its billing date"
+    )]
     UnlistedWithoutDate,
     #[error("its key belongs to another customer: correct the row")]
     OtherCustomer,
@@ -330,7 +332,8 @@ impl Resolver<'_> {
                 .is_some_and(|it| it.should_list(self.policy, &attributes));
         if let Some(terms) = &terms {
             let listed = borrowed(terms);
-            let [named, owner] = [&attributes, &listed].map(|it| attribute(it, CUSTOMER).filter(|name| !name.is_empty()));
+            let [named, owner] = [&attributes, &listed]
+                .map(|it| attribute(it, CUSTOMER).filter(|name| !name.is_empty()));
             if named.zip(owner).is_some_and(|(named, owner)| named != owner) {
                 return Err(RowError::OtherCustomer);
             }
@@ -512,7 +515,8 @@ impl Resolver<'_> {
         let outline = self.directory.and_then(CustomerDirectory::outline);
         let is_supplied = |name: &str| {
             outline.as_ref().is_some_and(|it| {
-                name == it.by || it.adds(name) && (seen.contains(&*it.by) || seen.contains(CUSTOMER))
+                name == it.by
+                    || it.adds(name) && (seen.contains(&*it.by) || seen.contains(CUSTOMER))
             })
         };
         let is_missing = |name: &&String| !seen.contains(name.as_str()) && !is_supplied(name);

@@ -19,7 +19,9 @@ use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
 use super::callers::problem;
-use super::selector::{Labels, NamedCaller, Resolver, Target, audit_event, require_one_period, tier_warning};
+use super::selector::{
+    Labels, NamedCaller, Resolver, Target, audit_event, require_one_period, tier_warning,
+};
 use crate::{
     api::{
         choice::ChoiceError,

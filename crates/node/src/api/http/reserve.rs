@@ -256,7 +256,8 @@ pub(crate) async fn refund<L: RateLimiter>(
     }
     let mut attributes = borrowed(&pairs);
     let row = api.customer_of_usage(&attributes)?;
-    let attempt = CheckRequest::new(&attributes).limits(&limits).idempotency_key(key.as_deref());
+    let attempt =
+        CheckRequest::new(&attributes, cost).limits(&limits).idempotency_key(key.as_deref());
     let row = api.as_first_attempt(row, attempt, Purpose::Report).await;
     row.add_to(&mut attributes);
     let refund = RefundRequest::new(&attributes, cost, window_id)

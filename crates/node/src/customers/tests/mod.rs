@@ -447,7 +447,8 @@ fn a_row_without_a_customer_revokes_its_key_whatever_its_length() {
 #[test]
 fn a_key_does_not_move_to_a_customer_without_a_date() {
     let directory = loaded(ROWS);
-    let rows = format!("{HEADER}\nsecret-1,Acme,,,\nsecret-2,globex,,2026-05-02,\nnew,solo,pro,,\n");
+    let rows =
+        format!("{HEADER}\nsecret-1,Acme,,,\nsecret-2,globex,,2026-05-02,\nnew,solo,pro,,\n");
     assert_eq!(read(&directory, Extent::All, &rows).unwrap().invalid.count, 2);
     assert_eq!([row(&directory, "secret-1"), row(&directory, "new")], [ACME, "unknown"]);
 }
@@ -456,14 +457,20 @@ fn a_key_does_not_move_to_a_customer_without_a_date() {
 fn another_encoding_harms_only_the_rows_that_it_changes() {
     let directory = loaded(ROWS);
     let file = tempfile::NamedTempFile::new().unwrap();
-    let rows = b"api_key,customer,since,name\nk1,acme,2026-03-17,M\xfcller\nk2,M\xfcller,2026-03-17,\n";
+    let rows =
+        b"api_key,customer,since,name\nk1,acme,2026-03-17,M\xfcller\nk2,M\xfcller,2026-03-17,\n";
     fs::write(&file, rows).unwrap();
     let needs = Needs::of(parsed(POLICIES), None).into();
     let mut reading = Reading::begin(&directory, Extent::All, needs);
     read_file(file.path(), &mut reading).unwrap();
 
     let invalid = reading.commit(false, 0, |_| ()).unwrap().invalid.to_string();
-    assert!(invalid.ends_with("1 in total:\nline 3: `customer` is not valid UTF-8: save the file as UTF-8"), "{invalid}");
+    assert!(
+        invalid.ends_with(
+            "1 in total:\nline 3: `customer` is not valid UTF-8: save the file as UTF-8"
+        ),
+        "{invalid}"
+    );
     assert_eq!(
         ["k1", "k2", "secret-1"].map(|key| row(&directory, key)),
         ["customer=acme since=2026-03-17", "unknown", "unknown"]
