@@ -85,6 +85,7 @@ type LimitState struct {
 	Quota      int64  `json:"quota"`
 	Used       int64  `json:"used"`
 	Remaining  int64  `json:"remaining"`
+	Unlimited  bool   `json:"unlimited"` // only in a PolicyUsage: the limit merely counts this caller
 	Window     Millis `json:"window_ms"`
 	ResetAfter Millis `json:"reset_after_ms"`
 }

@@ -15,9 +15,15 @@ const (
 	maxDeliveredChecks = 1_000_000_000
 )
 
+// equalChecks is what the checks of one delivery have in common.
+type equalChecks struct {
+	body   string
+	status int // as in billedStatus
+}
+
 // A delivery is a number of equal checks that have failed open without reaching a node.
 type delivery struct {
-	body  string
+	equalChecks
 	units int64 // of one check
 	count int64 // fixed once there is a key
 
@@ -31,32 +37,32 @@ type delivery struct {
 // A backlog holds deliveries until a node has taken them.
 type backlog struct {
 	mu      sync.Mutex
-	open    map[string]*delivery // those that equal checks can still join, by body
-	waiting []*delivery          // all but those in the current round
+	open    map[equalChecks]*delivery // those that equal checks can still join
+	waiting []*delivery               // all but those in the current round
 	bytes   int
 	drained chan struct{} // closed when the delivering goroutine ends; nil if there is none
 	closed  bool
 }
 
 // add remembers one check, or says why it cannot. If mustStart is set, the caller starts the delivering goroutine.
-func (b *backlog) add(body []byte, units int64) (mustStart bool, refusal loss) {
+func (b *backlog) add(check equalChecks, units int64) (mustStart bool, refusal loss) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if known := b.open[string(body)]; known != nil && known.count < maxDeliveredChecks {
+	if known := b.open[check]; known != nil && known.count < maxDeliveredChecks {
 		known.count++
 		return false, ""
 	}
 	switch {
 	case b.closed && b.drained == nil:
 		return false, droppedClosed
-	case b.bytes+len(body)+deliveryOverhead > maxBacklogBytes:
+	case b.bytes+len(check.body)+deliveryOverhead > maxBacklogBytes:
 		return false, droppedFull
 	case b.drained == nil:
-		b.open, b.drained, mustStart = map[string]*delivery{}, make(chan struct{}), true
+		b.open, b.drained, mustStart = map[equalChecks]*delivery{}, make(chan struct{}), true
 	}
-	added := &delivery{body: string(body), units: units, count: 1}
-	b.open[added.body], b.waiting = added, append(b.waiting, added)
-	b.bytes += len(body) + deliveryOverhead
+	added := &delivery{equalChecks: check, units: units, count: 1}
+	b.open[check], b.waiting = added, append(b.waiting, added)
+	b.bytes += len(check.body) + deliveryOverhead
 	return mustStart, ""
 }
 
@@ -85,8 +91,8 @@ func (b *backlog) seal(d *delivery) {
 		d.key = fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		if b.open[d.body] == d { // A full delivery has a successor there.
-			delete(b.open, d.body)
+		if b.open[d.equalChecks] == d { // A full delivery has a successor there.
+			delete(b.open, d.equalChecks)
 		}
 	}
 }

@@ -36,7 +36,9 @@ type Result struct {
 	id          checkID // set if there is no decision
 	reservation string
 	node        *node
-	release     func() // nil unless a check holds concurrency slots
+	receipt     string
+	release     func()           // nil unless a check holds concurrency slots
+	finish      func(status int) // nil unless the response's status matters
 }
 
 // customerHeaders are the headers to forward to the end user, in canonical form.
@@ -95,8 +97,16 @@ func (c *Client) check(ctx context.Context, request Request, body any, previous 
 		}
 	}
 	result, err = c.conclude(ctx, result, mode)
-	if result.hasFailedOpen() {
-		c.billLater(call, request, result.id.sent)
+	origin, receipt, wasSent := result.node, result.receipt, result.id.sent
+	_, isMiddleware := body.(renewedCheck)
+	switch {
+	case receipt != "":
+		result.finish = func(status int) { c.redeem(origin, receipt, status) }
+	case result.hasFailedOpen() && isMiddleware:
+		var once sync.Once
+		result.finish = func(status int) { once.Do(func() { c.billLater(call, request, wasSent, status) }) }
+	case result.hasFailedOpen():
+		c.billLater(call, request, wasSent, http.StatusOK)
 	}
 	return result, err
 }
@@ -159,6 +169,7 @@ func (c *Client) decide(ctx context.Context, call call) (result Result) {
 type decisionBody struct {
 	Decision
 	Reservation string `json:"reservation"`
+	Receipt     string `json:"receipt"`
 	Settled     bool   `json:"settled"`
 }
 
@@ -169,6 +180,7 @@ func readResult(a rawResponse) (Result, bool) {
 		return Result{}, false
 	}
 	result := Result{Header: http.Header{}, Decision: &body.Decision, reservation: body.Reservation, node: a.node}
+	result.receipt = body.Receipt
 	for _, name := range customerHeaders {
 		if values := a.header[name]; values != nil {
 			result.Header[name] = values

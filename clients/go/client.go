@@ -48,6 +48,7 @@ type Client struct {
 	backlog  backlog
 	denials  denials
 	unbilled unbilled
+	refunds  atomic.Int32 // the refunds of free requests that are in flight
 
 	mu        sync.Mutex
 	gathering *group

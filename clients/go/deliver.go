@@ -19,7 +19,7 @@ const (
 )
 
 // billLater remembers a check that has failed open, unless it may be billed anyway.
-func (c *Client) billLater(check call, request Request, wasSent bool) {
+func (c *Client) billLater(check call, request Request, wasSent bool, status int) {
 	var reason loss
 	var mustStart bool
 	switch {
@@ -28,7 +28,7 @@ func (c *Client) billLater(check call, request Request, wasSent bool) {
 	case check.key != "":
 		reason = droppedKeyed
 	default:
-		mustStart, reason = c.backlog.add(check.body, request.units())
+		mustStart, reason = c.backlog.add(equalChecks{string(check.body), billedStatus(status)}, request.units())
 	}
 	if reason != "" {
 		c.unbilled.add(reason, 1, request.units())
@@ -36,6 +36,22 @@ func (c *Client) billLater(check call, request Request, wasSent bool) {
 	if mustStart {
 		go c.deliverBacklog()
 	}
+}
+
+// billedStatus is 0 for the statuses that are never free, so that their checks share a delivery.
+func billedStatus(status int) int {
+	if status < http.StatusMultipleChoices {
+		return 0
+	}
+	return status
+}
+
+func (d *delivery) path() string {
+	path := "/v1/deliver?count=" + strconv.FormatInt(d.count, 10)
+	if d.status != 0 {
+		path += "&status=" + strconv.Itoa(d.status)
+	}
+	return path
 }
 
 // deliverBacklog runs until the backlog is empty. Once the client has ended, a last round empties it.
@@ -90,7 +106,7 @@ func (c *Client) deliver(d *delivery) {
 	began, nodes := time.Now(), c.currentNodes()
 	// The end of the client aborts the request, and unlike a cancelled context still tells whether it was sent.
 	sent, err := c.send(context.Background(), call{
-		path:       "/v1/deliver?count=" + strconv.FormatInt(d.count, 10),
+		path:       d.path(),
 		key:        d.key,
 		body:       []byte(d.body),
 		minTimeout: minCallTimeout,

@@ -1,6 +1,7 @@
 package tidegate
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -118,6 +119,12 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 		defer slot.drop()
 		w, result.release = slot.watchHijack(w), slot.release
 	}
+	statusIfUnwritten := http.StatusInternalServerError // The handler has panicked.
+	if result.finish != nil {
+		watched := &statusWriter{forwardingWriter: forwardingWriter{w}}
+		defer func() { result.finish(cmp.Or(watched.status, statusIfUnwritten)) }()
+		w = watched
+	}
 	if err == nil && result.Allowed {
 		err = sleep(r.Context(), result.Delay())
 	}
@@ -131,6 +138,7 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 	if result.Allowed {
 		this.result = result
 		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), passKey{}, this)))
+		statusIfUnwritten = http.StatusOK
 	} else {
 		m.deny(w, r, result)
 	}

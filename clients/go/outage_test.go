@@ -126,7 +126,7 @@ func TestDeliveryKeepsItsKeyAndCount(t *testing.T) {
 			c := failOpen(t, node, make([]Request, 3))
 			first := <-attempts
 			equal(t, first, strings.HasPrefix(first, `count=3 {"attributes":{}} `), true)
-			c.billLater(must(newCall("", "", Request{}.encodable(), 99)), Request{}, false)
+			c.billLater(must(newCall("", "", Request{}.encodable(), 99)), Request{}, false, 200)
 			again, added := <-attempts, <-attempts
 			if added == first {
 				again, added = added, again
@@ -169,7 +169,7 @@ func TestDeliveryIsGivenUpAfterTenMinutes(t *testing.T) {
 	var log logRecorder
 	node := startFake(t, admit)
 	c := connect(t, node.url, log.option())
-	c.backlog.add([]byte("{}"), 2)
+	c.backlog.add(equalChecks{body: "{}"}, 2)
 	c.backlog.waiting[0].firstSent = time.Now().Add(-deliveryPatience - time.Second)
 	c.deliverBacklog()
 	c.Close()
@@ -274,12 +274,12 @@ func TestBlockStandsForOneOutageAndUnavailableForNone(t *testing.T) {
 
 func TestAFullDeliveryGetsASuccessor(t *testing.T) {
 	var b backlog
-	b.add([]byte("a"), 1)
+	b.add(equalChecks{body: "a"}, 1)
 	full := b.waiting[0]
 	full.count = maxDeliveredChecks
-	b.add([]byte("a"), 1)
+	b.add(equalChecks{body: "a"}, 1)
 	b.seal(full)
-	b.add([]byte("a"), 1)
+	b.add(equalChecks{body: "a"}, 1)
 	if len(b.waiting) != 2 || full.count != maxDeliveredChecks || b.waiting[1].count != 2 {
 		t.Errorf("got %d deliveries, the first with %d checks", len(b.waiting), full.count)
 	}

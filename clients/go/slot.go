@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"runtime"
@@ -73,7 +72,7 @@ func (s *slot) watchHijack(w http.ResponseWriter) http.ResponseWriter {
 	for inner := w; ; {
 		switch writer := inner.(type) {
 		case http.Hijacker:
-			return &slotWriter{w, s}
+			return &slotWriter{forwardingWriter{w}, s}
 		case interface{ Unwrap() http.ResponseWriter }:
 			inner = writer.Unwrap()
 		default:
@@ -82,25 +81,10 @@ func (s *slot) watchHijack(w http.ResponseWriter) http.ResponseWriter {
 	}
 }
 
-// A slotWriter has the optional methods of net/http's writer for HTTP/1, which frameworks assert without checking.
+// A slotWriter makes a hijacked connection hold its slot.
 type slotWriter struct {
-	http.ResponseWriter
+	forwardingWriter
 	slot *slot
-}
-
-func (w *slotWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
-
-func (w *slotWriter) Flush() { _ = w.FlushError() }
-
-func (w *slotWriter) FlushError() error { return http.NewResponseController(w.ResponseWriter).Flush() }
-
-func (w *slotWriter) ReadFrom(r io.Reader) (int64, error) { return io.Copy(w.ResponseWriter, r) }
-
-func (w *slotWriter) CloseNotify() <-chan bool {
-	if notifier, ok := w.ResponseWriter.(http.CloseNotifier); ok {
-		return notifier.CloseNotify()
-	}
-	return nil
 }
 
 func (w *slotWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {

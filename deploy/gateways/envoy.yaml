@@ -27,8 +27,19 @@ static_resources:
               default_source_code:
                 inline_string: |
                   local store_failed = { store_unavailable = true, store_recovering = true, overload = true }
+                  -- Refunds the check if its receipt, such as `5xx.429.80fd`, lists the status.
+                  local function finish(response, status)
+                    local check = response:streamInfo():dynamicMetadata():get("envoy.filters.http.ext_authz")
+                    local receipt = check and check["tidegate-receipt"] or ""
+                    local function lists(text) return ("." .. receipt):find("." .. text .. ".", 1, true) end
+                    if not (lists(status) or lists(status:sub(1, 1) .. "xx")) then return end
+                    local head = { [":method"] = "POST", [":path"] = "/v1/refund", [":authority"] = "tidegate" }
+                    head["tidegate-check-token"] = os.getenv("TIDEGATE_CHECK_TOKEN")
+                    response:httpCall("tidegate", head, ('{"receipt":"%s","status":%s}'):format(receipt, status), 2000, true)
+                  end
                   function envoy_on_response(response)
                     local headers = response:headers()
+                    if headers:get(":status") >= "300" then finish(response, headers:get(":status")) end
                     local reason = headers:get("tidegate-reason")
                     if reason and headers:get("grpc-status") then
                       headers:replace("grpc-status", store_failed[reason] and 14 or reason == "unknown_key" and 16 or 8)
@@ -61,8 +72,10 @@ static_resources:
                   # The first address may come from a header, so the node reads it only if it trusts the second.
                   - { key: x-forwarded-for, value: "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%,%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%" }
                   - { key: x-forwarded-host, value: "%REQ(:AUTHORITY):300%" }
+                  - { key: tidegate-wants-receipt, value: "1" }
                   - { key: tidegate-check-token, value: "%ENVIRONMENT(TIDEGATE_CHECK_TOKEN)%" }
                 authorization_response:
+                  dynamic_metadata_from_headers: { patterns: [{ exact: tidegate-receipt }] }
                   allowed_client_headers_on_success:
                     patterns:
                     - prefix: ratelimit

@@ -1,4 +1,4 @@
--- Registers the HAProxy action `lua.tidegate` and the service `lua.tidegate_grpc`.
+-- Registers the HAProxy action `lua.tidegate`, the fetch `lua.tidegate_finish` and the service `lua.tidegate_grpc`.
 -- See docs/recipes/gateways/haproxy.md.
 
 local check_token = os.getenv("TIDEGATE_CHECK_TOKEN")
@@ -12,6 +12,7 @@ local response_headers = {
     ["x-ratelimit-reset"] = "txn.tidegate_x_reset",
     ["www-authenticate"] = "txn.tidegate_challenge",
     ["x-request-id"] = "txn.tidegate_request_id",
+    ["tidegate-receipt"] = "txn.tidegate_receipt",
     ["tidegate-policy"] = "txn.tidegate_policy",
     ["tidegate-limit"] = "txn.tidegate_limit",
     ["tidegate-reason"] = "txn.tidegate_reason",
@@ -37,6 +38,7 @@ core.register_action("tidegate", { "http-req" }, function(txn)
         ["x-forwarded-host"] = { txn.f:req_fhdr("host") },
         ["x-request-id"] = request_id and { request_id },
         ["tidegate-check-id"] = { check_id },
+        ["tidegate-wants-receipt"] = { "1" },
         ["tidegate-check-token"] = check_token and { check_token },
     }
     local received = txn.http:req_get_headers()
@@ -69,6 +71,29 @@ core.register_action("tidegate", { "http-req" }, function(txn)
         end
     end
 end, 0)
+
+-- Refunds the check if its receipt, such as `5xx.429.80fd`, lists the response's status.
+-- It is a fetch, since HAProxy 2.6 runs no Lua action after its own error responses.
+core.register_fetches("tidegate_finish", function(txn)
+    local receipt, status = txn:get_var("txn.tidegate_receipt"), tostring(txn.f:status())
+    local function lists(text)
+        return ("." .. receipt):find("." .. text .. ".", 1, true)
+    end
+    if not (lists(status) or lists(status:sub(1, 1) .. "xx")) then
+        return false
+    end
+
+    -- A fetch must not wait.
+    core.register_task(function()
+        core.httpclient():post({
+            url = "http://tidegate/v1/refund",
+            dst = "abns@tidegate",
+            headers = { ["tidegate-check-token"] = check_token and { check_token } },
+            body = ('{"receipt":"%s","status":%s}'):format(receipt, status),
+        })
+    end)
+    return true
+end)
 
 -- Denies a gRPC call. With `http-request return`, a client that is still sending would get CANCELLED.
 core.register_service("tidegate_grpc", "http", function(applet)

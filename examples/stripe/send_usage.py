@@ -43,6 +43,19 @@ MIGRATION = """
     PRAGMA user_version = 1;
     COMMIT;
 """
+# Brings that to version 2. `measure` is the field of an export that the ledger sends.
+MIGRATION_2 = """
+    BEGIN;
+    ALTER TABLE periods ADD COLUMN fingerprint TEXT;
+    ALTER TABLE setup ADD COLUMN measure TEXT DEFAULT 'used';
+    PRAGMA user_version = 2;
+    COMMIT;
+"""
+# A customer's periods that were recorded under other IDs, the one with the closest usage first.
+UNDER_OTHER_IDS = """
+    SELECT period, billable FROM periods WHERE name = ? AND period LIKE '%/' || ? AND fingerprint IS NOT ?
+    ORDER BY abs(billable - ?)
+"""
 UNSENT = """
     SELECT period, name, tier, window_end, billable - coalesce(sum(value), 0) AS unsent, max(customer) AS billed
     FROM periods LEFT JOIN events USING (period)
@@ -83,9 +96,39 @@ def export(options: list[str], allow_evictions: bool) -> Iterator[tuple[Row, boo
 
 def record_usage(ledger: sqlite3.Connection, rows: Iterator[tuple[Row, bool]], is_paid: IsPaid) -> None:
     """Changes nothing unless both exports succeed. A period without a row keeps its usage."""
+    exported = list(rows)
+    periods = {period_of(row) for row, _ in exported}
     with ledger:
-        for row, is_forced in rows:
+        for row, is_forced in exported:
+            follow_new_id(ledger, row, periods)
             record_row(ledger, row, is_forced, is_paid)
+
+
+def period_of(row: Row) -> str:
+    return f"{row['id']}/{row['window_id']}"
+
+
+def total_of(ledger: sqlite3.Connection, row: Row) -> int:
+    """A row's usage or overage, without credits and open reservations."""
+    [[measure]] = ledger.execute("SELECT measure FROM setup")
+    units = row["overage"] if measure == "overage" else row["used"] - row["credit"]
+    return max(0, units - sum(row.get("reserved", {}).values()))
+
+
+def follow_new_id(ledger: sqlite3.Connection, row: Row, exported: set[str]) -> None:
+    """A new hash key or policy `id` gives every customer a new ID. Its period must not be billed again."""
+    period, total = period_of(row), total_of(ledger, row)
+    if ledger.execute("SELECT 1 FROM periods WHERE period = ?", [period]).fetchone():
+        return
+    values = [(row["labels"] or {}).get("customer"), row["window_id"], row.get("fingerprint"), total]
+    for old, billable in ledger.execute(UNDER_OTHER_IDS, values).fetchall():
+        # A customer can have several rows, if the policy counts by something else.
+        if old not in exported:
+            for table in ("periods", "events", "unpaid"):
+                ledger.execute(f"UPDATE {table} SET period = ? WHERE period = ?", [period, old])
+            # Less usage under the new ID has not been imported yet, and is no refund.
+            ledger.execute("UPDATE periods SET incomplete = incomplete OR ? WHERE period = ?", [total < billable, period])
+            return
 
 
 def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: IsPaid) -> None:
@@ -95,8 +138,9 @@ def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: I
     if end and end - start < MIN_MONTH_SECONDS:
         raise BillingError(f"limit {row['limit']} is not monthly; select another with --limit")
 
-    period = f"{row['id']}/{row['window_id']}"
+    period = period_of(row)
     ledger.execute("INSERT OR IGNORE INTO periods (period, billable) VALUES (?, 0)", [period])
+    ledger.execute("UPDATE periods SET fingerprint = ? WHERE period = ?", [row.get("fingerprint"), period])
     [old] = ledger.execute("SELECT * FROM periods WHERE period = ?", [period])
     [[sent]] = ledger.execute("SELECT coalesce(sum(value), 0) FROM events WHERE period = ?", [period])
     labels = row["labels"] or {}
@@ -112,7 +156,7 @@ def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: I
     if incomplete and not old["incomplete"]:
         print(f"warning: {period}: usage of {name} may be missing, so only increases are sent", file=sys.stderr)
 
-    total = max(0, row["used"] - sum(row.get("reserved", {}).values()) - row["credit"])
+    total = total_of(ledger, row)
     if may_lower:
         # Free usage that a reset has erased must not be subtracted from what follows.
         ledger.execute("UPDATE unpaid SET units = min(units, ?) WHERE period = ?", [total, period])
@@ -223,6 +267,7 @@ def attempt(subject, action, *arguments):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, epilog="Other options go to tidegate export.", allow_abbrev=False)
     parser.add_argument("--init", action="store_true", help="create the ledger; periods that have ended are never sent")
+    parser.add_argument("--overage", action="store_true", help="with --init: this ledger sends only overage, for all tiers")
     parser.add_argument("--ledger", type=Path, default="ledger.sqlite", help="default: %(default)s")
     parser.add_argument("--customers", type=Path, default="customers.json", help="default: %(default)s")
     parser.add_argument("--event-name", default="api_usage", help="the meter's event name; default: %(default)s")
@@ -234,6 +279,8 @@ def main():
     args, export_options = parser.parse_known_args()
     if not (args.init or args.paid_tiers or args.all_tiers):
         parser.error("name the tiers to bill, as in --paid-tiers pro enterprise, or pass --all-tiers")
+    if args.overage and not args.init:
+        parser.error("--overage is chosen once, with --init: a ledger's prices depend on what it has sent")
     if any("," in tier for tier in (args.paid_tiers or []) + (args.free_tiers or [])):
         parser.error("separate the tiers with spaces")
     if any(args.all_tiers or tier in (args.paid_tiers or []) for tier in args.free_tiers or []):
@@ -252,9 +299,15 @@ def main():
     ledger.row_factory = sqlite3.Row
     if args.init:
         ledger.executescript(SCHEMA.format(now=int(time.time())))
+    [[version]] = ledger.execute("PRAGMA user_version")
+    for migration in (MIGRATION, MIGRATION_2)[version:]:
+        ledger.executescript(migration)
+    if args.init:
+        with ledger:
+            ledger.execute("UPDATE setup SET measure = ?", ["overage" if args.overage else "used"])
         return 0
-    if ledger.execute("PRAGMA user_version").fetchone()[0] == 0:
-        ledger.executescript(MIGRATION)
+    if ledger.execute("SELECT measure FROM setup").fetchone()[0] == "overage" and not args.all_tiers:
+        sys.exit("error: this ledger sends overage, which only paying tiers have: pass --all-tiers")
 
     def is_paid(tier: str | None) -> bool:
         return bool(args.all_tiers or tier in args.paid_tiers)

@@ -286,4 +286,8 @@ function harness.header_filter()
     harness.plugin:header_filter(harness.config)
 end
 
+function harness.log()
+    harness.plugin:log(harness.config)
+end
+
 return harness

@@ -594,7 +594,7 @@ pub(crate) fn replace_ports(text: &str, examples: &[&str], ports: &[u16]) -> Str
         .fold(marked, |text, (index, port)| text.replace(&format!("<{index}>"), &port.to_string()))
 }
 
-/// Starts a service that echoes each request in the response body.
+/// Starts a service that echoes each request in the response body. `/status/502` gets that status.
 async fn serve_echo(port: u16, served: Arc<AtomicUsize>) -> JoinHandle<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.expect("the port is free");
     tokio::spawn(async move {
@@ -615,8 +615,9 @@ async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
             let length: usize = length.and_then(|length| length.trim().parse().ok()).unwrap_or(0);
             if body.len() >= length {
                 let length = text.len();
+                let status = head.split_once(" /status/").map_or("200", |(_, rest)| &rest[..3]);
                 let response = format!(
-                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{text}"
+                    "HTTP/1.1 {status} OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{text}"
                 );
                 return stream.write_all(response.as_bytes()).await;
             }

@@ -566,3 +566,27 @@ def test_real_node_with_a_billing_date_that_changes(billing):
 
     assert sorted(billing.values()) == [20, 30, 100]
     assert {event.customer for event in billing.stripe.events} == {"cus_acme"}
+
+
+def test_a_period_is_billed_once_when_its_id_changes(billing):
+    moved = {"id": "f" * 32, "fingerprint": "0123456789abcdef"}
+    billing.send(row(800), row(800, **moved), row(900, **moved))
+    assert billing.values() == [800, 100]
+
+
+def test_a_new_id_without_an_import_is_no_refund(billing):
+    moved = {"id": "f" * 32, "fingerprint": "0123456789abcdef"}
+    billing.send(row(800), row(5, **moved), row(805, **moved))
+    assert billing.values() == [800, 5]
+
+
+def test_a_customer_can_have_several_ids_at_once(billing):
+    billing.send(row(800), row(30, id="f" * 32))
+    assert billing.values() == [800, 30]
+
+
+def test_a_new_ledger_can_send_only_overage(billing):
+    billing.tiers = ["--all-tiers", "--ledger", "overage.sqlite"]
+    billing.run("--init", "--overage")
+    billing.send(row(1300, overage=300), row(2200, overage=450, credit=50), row(9000, overage=450, tier="enterprise"))
+    assert billing.values() == [300, 150]

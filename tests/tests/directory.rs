@@ -632,7 +632,9 @@ async fn a_gateway_bills_customers(gateway: Gateway, page: &str, changes: &[(&st
     for api_key in ["secret-1", "secret-2", "secret-1", "secret-3"] {
         statuses.push(status(api_key).await);
     }
-    let bearer = ["Authorization: Bearer secret-3"];
+    // Envoy's descriptors have only the entries that its configuration names.
+    let header = if gateway == Gateway::EnvoyGrpc { "X-API-Key" } else { "Authorization" };
+    let bearer = [&*format!("{header}: Bearer secret-3")];
     statuses.push(setup.request(Ipv4Addr::LOCALHOST, "GET /orders", &bearer, "").await.status);
     assert_eq!(statuses, [200, 200, 429, 200, 200]);
     wait_for_bill(&setup.node().node, json!({ "acme": 2, "globex": 2 })).await;

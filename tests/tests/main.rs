@@ -39,6 +39,7 @@ mod handoff;
 mod headers;
 mod heal;
 mod import;
+mod invoices;
 mod known_loss;
 mod labels;
 mod late_replies;

@@ -78,12 +78,17 @@ export interface Decision {
   limits: LimitState[];
   /** The token that settles a reservation, or releases a check's concurrency slots. */
   reservation?: string | null;
+  /** Refunds the check if its response has a free status. Never show it to the customer. */
+  receipt?: string;
 }
+
+/** `unlimited` is set if a billed limit merely counts this caller. */
+type LimitUsage = Omit<LimitState, "policy"> & { unlimited?: true };
 
 /** A caller's usage under each matching policy. */
 export interface Usage {
   region: string;
-  policies: { policy: string; key: Record<string, string>; limits: Omit<LimitState, "policy">[] }[];
+  policies: { policy: string; key: Record<string, string>; limits: LimitUsage[] }[];
 }
 
 export interface NodeResponse<Body = string> {
@@ -162,9 +167,9 @@ export function lines(checks: Call<Decision>[]): Call<NodeResponse[]> {
 }
 
 /** Bills a check that failed open `count` times. `accepted` is absent if the delivery can never succeed. */
-export function deliver(check: string, count: number, idempotencyKey: string): Call<{ accepted?: number }> {
+export function deliver(check: string, count: number, status: number, idempotencyKey: string): Call<{ accepted?: number }> {
   return {
-    path: `/v1/deliver?count=${count}`,
+    path: `/v1/deliver?count=${count}${status ? `&status=${status}` : ""}`,
     body: check,
     idempotencyKey,
     isBackground: true,
@@ -191,6 +196,12 @@ export function refund(what: { reservation: string } | (CheckRequest & { window_
 /** Frees the concurrency slots of a check. A 404 means that they have already expired. */
 export function release(reservation: string): Call<true> {
   return { ...refund({ reservation }), read: ({ status }) => status === 200 || status === 404 || undefined };
+}
+
+/** Returns the call that refunds a check, if its receipt, such as `5xx.429.80fd`, lists the status. */
+export function redeem(receipt: string, status: number): Call<unknown> | undefined {
+  const isFree = receipt.split(".").some((each) => each === `${status}` || each === `${Math.floor(status / 100)}xx`);
+  return isFree ? { path: "/v1/refund", body: json({ receipt, status }), read: okWith("settled") } : undefined;
 }
 
 export function report(request: CheckRequest): Call<Decision> {

@@ -12,7 +12,7 @@ import { afterTransfers, shape, untilAllowed } from "./waiting.js";
 
 /** How long the middleware's concurrency slots outlive a process that dies. */
 const SLOT_TTL_MS = 45_000;
-/** @internal Marks a check of the middleware. Its slots are short-lived, and renew themselves until they are released. */
+/** @internal Marks a check of the middleware. Its slots renew themselves until they are released, and it calls `finish`. */
 export const RENEWS = Symbol("renews its slots");
 
 type DecisionCall = api.Call<api.Decision>;
@@ -120,7 +120,10 @@ export class Client {
     const { result, grantor } = await this.decide(
       () => api.check(request, renews ? SLOT_TTL_MS : undefined),
       onFailure,
+      renews,
     );
+    const receipt = result.decision?.receipt;
+    if (receipt) result.finish = (status) => this.redeem(receipt, status, grantor);
     const token = result.decision?.reservation;
     if (token) {
       const log = (error: TidegateError) => this.log(error);
@@ -232,6 +235,16 @@ export class Client {
     }
   }
 
+  private async redeem(receipt: string, status: number, grantor?: Node): Promise<void> {
+    const call = api.redeem(receipt, status);
+    try {
+      if (call) await this.region.callWithRetries(call, grantor);
+    } catch (cause) {
+      const message = `a request with a free status is billed: ${(cause as Error).message}`;
+      this.log(new TidegateError("unsettled", message, { cause }));
+    }
+  }
+
   /** Sends a call. Failures are logged and thrown. */
   private async call<Body>(send: () => Promise<api.NodeResponse<Body>>): Promise<Body> {
     try {
@@ -241,10 +254,14 @@ export class Client {
     }
   }
 
-  /** Sends a check or a reservation. Failures are logged and returned as a result. */
+  /**
+   * Sends a check or a reservation. Failures are logged and returned as a result. With `willFinish`, a check that fails
+   * open is delivered only once its status is known.
+   */
   private async decide(
     create: () => DecisionCall,
     onFailure: OnFailure,
+    willFinish = false,
   ): Promise<{ result: CheckResult; grantor?: Node }> {
     requireOnFailure(onFailure);
     const { denials, outbox } = this.outage ?? {};
@@ -263,7 +280,13 @@ export class Client {
       const denial = call && mayFailOpen(error) && denials?.recall(call.body!);
       if (denial) this.log(error);
       result = denial ? resultOfResponse(denial) : resultOfError(error, onFailure);
-      if (call && result.allowed) outbox?.add(call, error);
+      let unbilled = result.allowed ? call : undefined;
+      const deliver = async (status: number) => {
+        if (unbilled) outbox?.add(unbilled, error, status);
+        unbilled = undefined;
+      };
+      if (willFinish) result.finish = deliver;
+      else void deliver(200);
     }
     if (result.error && result.allowed) {
       const { code, message } = result.error;

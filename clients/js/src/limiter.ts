@@ -8,7 +8,7 @@ import { INVALID_ADDRESS, parseAddress } from "./forwarded.js";
 import { rejectOptions, requireOption } from "./options.js";
 import { recallPass, recordPass, type Checked, type Pass } from "./passes.js";
 import { problemOf, type Problem } from "./problem.js";
-import { HEADERS, NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
+import { finish, HEADERS, NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
 import { Slot, type Exchange } from "./slot.js";
 import { activeTraceparent } from "./tracing.js";
 import { shape } from "./waiting.js";
@@ -176,6 +176,7 @@ export function createLimiter<Req extends object, Res>(
       requestId: headers["x-request-id"]?.toString(),
       [RENEWS]: true,
     });
+    if (result.finish !== finish) afterResponse(exchange, (status) => void result.finish(status));
     const checked = { result, slot: result.decision?.reservation ? new Slot(exchange, result) : undefined };
     recordPass(exchange.incoming, pass, checked);
     return checked;
@@ -203,6 +204,19 @@ export function createLimiter<Req extends object, Res>(
     );
   }
   return { client, middleware, slots };
+}
+
+/** Reports the response's status once, when it has been sent or its connection has closed. */
+function afterResponse({ incoming: { socket }, outgoing }: Exchange, report: (status: number) => void): void {
+  if (outgoing.writableEnded || outgoing.destroyed || socket.destroyed) return report(outgoing.statusCode);
+  const onEnd = () => {
+    outgoing.off("finish", onEnd).off("close", onEnd);
+    socket.off("close", onEnd);
+    report(outgoing.statusCode);
+  };
+  outgoing.on("finish", onEnd).on("close", onEnd);
+  // A pipelined or upgraded response emits nothing when its socket closes.
+  socket.on("close", onEnd);
 }
 
 function infoOf(result: CheckResult): RateLimitInfo {

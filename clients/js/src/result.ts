@@ -22,6 +22,8 @@ export type CheckResult = {
   headers: Record<string, string>;
   /** Frees any concurrency slots that the check took. It is safe to call repeatedly, and never rejects. */
   release(): Promise<void>;
+  /** Pass the status of your response, so that one in `free_statuses` is refunded. It never rejects. */
+  finish(status: number): Promise<void>;
 } & ({ allowed: true; problem?: undefined } | { allowed: false; problem: Problem }) &
   (
     | { outcome: "admitted" | "denied"; decision: Decision; error?: undefined }
@@ -47,6 +49,8 @@ export class NotAllowedError extends Error {
 
 /** The `release` of a result that holds no slots. */
 async function release(): Promise<void> {}
+/** The `finish` of a result whose response's status does not matter. */
+export async function finish(): Promise<void> {}
 
 export function resultOfResponse({ headers: all, body: decision }: NodeResponse<Decision>): CheckResult {
   const headers: Record<string, string> = {};
@@ -54,7 +58,7 @@ export function resultOfResponse({ headers: all, body: decision }: NodeResponse<
     const value = all[name];
     if (value !== undefined) headers[name] = value;
   }
-  if (decision.allowed) return { outcome: "admitted", allowed: true, headers, release, decision };
+  if (decision.allowed) return { outcome: "admitted", allowed: true, headers, release, finish, decision };
   const retryAfter = headers["retry-after"];
   if (!STORE_REASONS.includes(decision.reason)) {
     return {
@@ -62,6 +66,7 @@ export function resultOfResponse({ headers: all, body: decision }: NodeResponse<
       allowed: false,
       headers,
       release,
+      finish,
       decision,
       problem: denialProblem(decision, retryAfter),
     };
@@ -75,8 +80,8 @@ export function resultOfResponse({ headers: all, body: decision }: NodeResponse<
 
 export function resultOfError(error: TidegateError, onFailure: OnFailure): CheckResult {
   const { outcome, status, headers } = error;
-  if (mayFailOpen(error) && onFailure === "open") return { outcome, allowed: true, headers: {}, release, error };
-  return { outcome, allowed: false, headers: { ...headers }, release, error, problem: failureProblem(status) };
+  if (mayFailOpen(error) && onFailure === "open") return { outcome, allowed: true, headers: {}, release, finish, error };
+  return { outcome, allowed: false, headers: { ...headers }, release, finish, error, problem: failureProblem(status) };
 }
 
 /** The shortest window of the result's concurrency limits, or `Infinity` if it has none. */

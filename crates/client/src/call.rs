@@ -70,7 +70,10 @@ pub(crate) enum Endpoint {
     /// `POST /v1/check/lines`, with this many checks.
     Lines(u32),
     /// `POST /v1/deliver`, for this many equal checks.
-    Deliver(u64),
+    Deliver {
+        count: u64,
+        status: Option<u16>,
+    },
     /// Any other `POST`, by its path after `/v1/`.
     Post(&'static str),
     /// `GET /v1/usage`, with this query.
@@ -143,9 +146,9 @@ impl Call {
             .map(|call| call.in_trace(charge))
     }
 
-    pub(crate) fn deliver(check: Bytes, count: u64, key: u128) -> Self {
+    pub(crate) fn deliver((check, status): (Bytes, Option<u16>), count: u64, key: u128) -> Self {
         let idempotency_key = HeaderValue::try_from(format!("{key:032x}")).ok();
-        Self { idempotency_key, ..Self::new(Endpoint::Deliver(count), check) }
+        Self { idempotency_key, ..Self::new(Endpoint::Deliver { count, status }, check) }
     }
 
     pub(crate) fn batch(checks: &[Charge<'_>]) -> Result<Self, Error> {
@@ -182,6 +185,10 @@ impl Call {
 
     pub(crate) fn cancel(reservation: &str) -> Result<Self, Error> {
         Self::post(Endpoint::Post("refund"), &json!({ "reservation": reservation }), None)
+    }
+
+    pub(crate) fn redeem(receipt: &str, status: u16) -> Result<Self, Error> {
+        Self::post(Endpoint::Post("refund"), &json!({ "receipt": receipt, "status": status }), None)
     }
 
     pub(crate) fn refund(charge: Charge<'_>, window: u64) -> Result<Self, Error> {

@@ -1,5 +1,8 @@
 //! The caller and cost of a request.
 
+use std::sync::OnceLock;
+
+use crate::backlog::UnsentCheck;
 use serde::{Serialize, Serializer};
 
 /// The caller and the costs of a check, a reservation or a report.
@@ -24,6 +27,9 @@ pub struct Charge<'a> {
     /// Set by the layer, which renews its slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) slot_ttl_ms: Option<u64>,
+    /// Takes the check if it fails open, so that the layer can deliver it with its response's status.
+    #[serde(skip)]
+    pub(crate) unsent: Option<&'a OnceLock<UnsentCheck>>,
     #[serde(skip)]
     pub(crate) idempotency_key: Option<&'a str>,
     #[serde(skip)]
@@ -118,6 +124,7 @@ impl<'a> Charge<'a> {
             idempotency_key: None,
             traceparent: None,
             request_id: None,
+            unsent: None,
         }
     }
 

@@ -212,7 +212,7 @@ impl Leases {
             tokio::spawn(async move {
                 let used = CumulativeUsage { cost: Some(spent), ..CumulativeUsage::default() };
                 let call = Call::settle(&lease.token, &used, true);
-                if let Err(error) = nodes.settle(&lease.node, call).await {
+                if let Err(error) = nodes.settle(Some(&lease.node), call).await {
                     telemetry::record_unsettled(&error);
                 }
                 drop(lease);
@@ -234,6 +234,8 @@ impl Leases {
         if !check.allowed
             || check.degraded
             || check.shadow
+            // A leased request has no receipt of its own.
+            || check.receipt.is_some()
             || !check.limits.iter().all(can_be_leased)
         {
             return None;

@@ -176,7 +176,7 @@ impl Reservation {
             // Let a renewal in flight finish first, since it replaces the token.
             let token = hold.token.lock().await;
             renewal.abort();
-            if let Err(error) = hold.nodes.settle(&hold.node, call(&token)).await {
+            if let Err(error) = hold.nodes.settle(Some(&hold.node), call(&token)).await {
                 telemetry::record_unsettled(&error);
             }
             drop(work);

@@ -102,6 +102,10 @@ pub struct Decision {
     /// `None` for other checks, a denied request, a request without a policy, and a slot that was granted without the store.
     #[serde(default)]
     pub reservation: Option<String>,
+    /// Refunds the check if its response has a free status: see [`Client::finish`](crate::Client::finish). Never show it
+    /// to the customer.
+    #[serde(default)]
+    pub receipt: Option<String>,
     /// Units that the reservation holds.
     #[serde(default)]
     pub reserved: Option<u64>,

@@ -36,6 +36,9 @@ pub struct LimitUsage {
     pub used: u64,
     /// How many units are left now.
     pub remaining: u64,
+    /// Whether a billed limit merely counts this caller.
+    #[serde(default)]
+    pub unlimited: bool,
     /// Milliseconds until the fixed window ends or, for other algorithms, until usage returns to zero.
     pub reset_after_ms: u64,
     /// The usage in each region, by its name.

@@ -61,6 +61,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+pub mod billing;
 pub mod check;
 pub mod engine;
 pub mod finality;

@@ -40,13 +40,14 @@
 //! See `docs/reference/running-a-node.md` for a guide.
 
 pub use tidegate_core::{
-    check::{Decision, LimitVerdict, PlanError, Reason, Reservation},
+    check::{Decision, LimitVerdict, PlanError, Reason, Receipt, Reservation},
     engine::Settlement,
     policy::{PolicySet, RequestLimit},
     time::{Micros, WindowId},
 };
 
 pub use builder::LimiterBuilder;
+pub use callers::{DayUsage, UsageSource};
 pub use error::{LimiterError, TaskError};
 pub use service::{
     AdjustmentError, Attempt, BatchError, CheckError, CheckRequest, FailedCheck, Limiter,

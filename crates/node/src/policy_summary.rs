@@ -195,6 +195,8 @@ fn limit_text(limit: &Limit) -> String {
     details.extend(limit.bucket().map(|bucket| format!("burst {}", bucket.capacity)));
     details.extend(limit.anchor.iter().map(|name| format!("begins on the day of {name}")));
     details.extend(limit.billed.then(|| "billed".into()));
+    details.extend(limit.keeps_days.then(|| "by day".into()));
+    details.extend(limit.free_statuses.iter().map(|status| format!("{status} is free")));
     details.extend((!limit.headers).then(|| "no headers".into()));
     details.extend(limit.shapes().then(|| "shaper".into()));
     details.extend(limit.ban.map(|ban| format!("ban for {}", window_text(ban))));

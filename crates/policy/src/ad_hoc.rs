@@ -49,6 +49,8 @@ impl Limit {
             notify: [].into(),
             billed: false,
             headers: true,
+            keeps_days: false,
+            free_statuses: [].into(),
             enforcement: Enforcement::Deny,
             id: LimitId::AD_HOC,
         }

@@ -107,6 +107,8 @@ impl Limit {
             notify: [].into(),
             billed: false,
             headers: true,
+            keeps_days: false,
+            free_statuses: [].into(),
             enforcement: Enforcement::Deny,
             id: if self.id.is_ad_hoc() {
                 LimitId::AD_HOC_BAN

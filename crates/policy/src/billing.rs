@@ -5,7 +5,7 @@ use tidegate_model::{
     time::{Micros, Window},
 };
 
-use super::{Algorithm, Attributes, Limit, MatchBudget, Policy, PolicySet};
+use super::{Algorithm, Attributes, Limit, MatchBudget, Policy, PolicySet, attribute};
 
 /// The shortest window that is billed by default.
 const MIN_DEFAULT_WINDOW: Micros = Micros::from_secs(86_400);
@@ -22,7 +22,7 @@ impl Policy {
                 "only a fixed-window or sliding-window limit can be billed: add such a limit, and bill that",
             )
         } else if self.shadow {
-            Some("a limit in shadow mode stops counting at its quota: remove `billed` or `shadow`")
+            Some("a limit in shadow mode is a trial, not a bill: remove `billed` or `shadow`")
         } else {
             None
         }
@@ -31,6 +31,37 @@ impl Policy {
     /// Whether such a limit of this policy is billed unless it says otherwise.
     pub fn bills_by_default(&self, algorithm: Algorithm, window: Window) -> bool {
         self.billing_obstacle(algorithm).is_none() && window.nominal_length() >= MIN_DEFAULT_WINDOW
+    }
+
+    /// Whether such a limit of this policy would be billed by default, if the policy were not in shadow mode.
+    #[inline]
+    pub fn is_trial_of_bill(&self, algorithm: Algorithm, window: Window) -> bool {
+        self.shadow
+            && !self.labels.is_empty()
+            && algorithm.is_window_counter()
+            && window.nominal_length() >= MIN_DEFAULT_WINDOW
+    }
+
+    /// Whether nodes take readings of a limit's counts: it is billed, or may be after its trial.
+    #[inline]
+    pub fn takes_readings(&self, limit: &Limit) -> bool {
+        limit.billed || self.is_trial_of_bill(limit.algorithm, limit.window)
+    }
+
+    /// The usage beyond which a caller with these labels and this quota has overage, if it can have any.
+    pub fn included_units(
+        &self,
+        limit: &Limit,
+        quota: Option<u64>,
+        labels: &Attributes<'_>,
+    ) -> Option<u64> {
+        // Without the label, the caller may have had any tier.
+        let hides_tier = self.labels.iter().all(|label| **label != *"tier");
+        let tier = attribute(labels, "tier");
+        let mut tiers = self.tiers.iter().filter(|it| hides_tier || Some(&*it.name) == tier);
+        let has_overage =
+            tiers.any(|it| it.overage.iter().any(|at| self.limits[*at].id == limit.id));
+        quota.filter(|_| has_overage && !self.shadow)
     }
 
     /// The first attribute of the policy's first key that is missing or empty.

@@ -163,6 +163,12 @@ impl PolicySet {
             .find_map(|own| own.algorithm_for(quota, None).err())
     }
 
+    /// The attribute that finds a row and those that rows add, if any policy depends on a directory.
+    pub fn directory_attributes(&self) -> impl Iterator<Item = &str> {
+        let outline = self.policies.iter().find_map(|it| Some(&it.directory.as_ref()?.outline));
+        outline.into_iter().flat_map(|it| it.attributes.iter().chain([&it.by])).map(String::as_str)
+    }
+
     /// The attributes from which enforced limits take their billing dates. A name may repeat.
     pub fn billing_dates(&self) -> impl Iterator<Item = &str> {
         let enforced = self.policies.iter().filter(|policy| !policy.shadow);

@@ -123,6 +123,8 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         ban,
         notify,
         billed: _,
+        keeps_days,
+        free_statuses,
         headers,
         enforcement: _,
         id: _,
@@ -137,6 +139,10 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     if let Some(anchor) = anchor {
         hash = hash.part("anchor").part(anchor);
     }
+    if *keeps_days {
+        hash = hash.part("days");
+    }
+    hash = free_statuses.iter().fold(hash, |hash, it| hash.part(&format!("free {it}")));
     if !headers {
         hash = hash.part("no headers");
     }

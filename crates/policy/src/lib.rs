@@ -51,6 +51,7 @@ pub use runtime::{
 };
 pub use set::PolicySet;
 pub use spec::{Counting, LimitSpec};
+pub use status::{ParseStatusError, StatusPattern};
 pub use syntax::{
     MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,
     MAX_WAIT, SyntaxError, parse_millionths, parse_percent, percent_text,
@@ -113,6 +114,7 @@ mod rows;
 mod runtime;
 mod set;
 mod spec;
+mod status;
 mod suggest;
 mod syntax;
 mod units;

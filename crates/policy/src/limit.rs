@@ -6,10 +6,10 @@ use tidegate_model::{
     algorithm::{Bucket, Rule, WindowBounds},
     amount::MAX_COUNT,
     ids::LimitId,
-    time::{Micros, StoreTime, Window},
+    time::{CalendarUnit, Micros, StoreTime, Window, Zone},
 };
 
-use super::{Algorithm, Enforcement};
+use super::{Algorithm, Enforcement, StatusPattern};
 
 /// The maximum quota: the largest count that every store represents exactly.
 pub const MAX_QUOTA: u64 = MAX_COUNT;
@@ -87,6 +87,10 @@ pub struct Limit {
     pub notify: Box<[u32]>,
     /// Whether its usage is money, which only a credential and an explicit request may lower or discard.
     pub billed: bool,
+    /// Whether its usage can be split by day.
+    pub keeps_days: bool,
+    /// The response statuses for which its charge is refunded, in ascending order.
+    pub free_statuses: Box<[StatusPattern]>,
     /// Whether rate limit headers may show it.
     pub headers: bool,
     /// How it handles usage beyond the quota. Only tiers and overrides change this from `Deny`.
@@ -105,6 +109,15 @@ impl Limit {
             | Algorithm::SlidingLog
             | Algorithm::Concurrency => None,
         }
+    }
+
+    /// The days into which its usage is split, if it keeps any. Without a time zone, they are in UTC.
+    pub fn days(&self) -> Option<Window> {
+        if !self.keeps_days {
+            return None;
+        }
+        let zone = self.window.unit().map(|(_, zone)| zone).or_else(|| Zone::named("UTC"))?;
+        Some(Window::calendar(CalendarUnit::Day, zone))
     }
 
     /// Whether it shapes traffic: admitted requests get a delay.

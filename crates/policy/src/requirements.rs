@@ -2,18 +2,22 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{Policy, PolicySet};
+use super::{Limit, Policy, PolicySet};
 
 impl PolicySet {
     /// One warning for each way in which checks that suit these policies may be rejected or miscounted by `new`.
     pub fn requirement_warnings(&self, new: &Self) -> Vec<String> {
-        let enforced = || self.policies.iter().filter(|policy| !policy.shadow);
-        let known: BTreeSet<_> = enforced().flat_map(|policy| policy.attribute_names()).collect();
+        let known: BTreeSet<_> = self.policies.iter().flat_map(|it| it.attribute_names()).collect();
         let mut warnings = Vec::new();
         for policy in new.policies.iter().filter(|policy| !policy.shadow) {
             // Under another `match`, checks that never met the old requirements may meet them now.
-            let old = enforced().find(|old| old.id == policy.id && old.matches == policy.matches);
-            let texts = policy.new_requirements(old.map(|old| &**old), &known);
+            let old = self
+                .policies
+                .iter()
+                .find(|old| old.id == policy.id && old.matches == policy.matches);
+            let mut texts = policy.new_requirements(old.map(|old| &**old), &known);
+            let trial = self.policies.iter().find(|old| old.id == policy.id && old.shadow);
+            texts.extend(trial.into_iter().flat_map(|trial| policy.inherited_usage(trial)));
             warnings.extend(texts.iter().map(|text| format!("policy \"{}\": {text}", policy.name)));
         }
 
@@ -41,6 +45,19 @@ impl Policy {
         conditions.chain(key).map(|name| &**name).collect()
     }
 
+    /// Says what happens to the usage that this policy's billed limits take over from their trial.
+    fn inherited_usage<'a>(&'a self, trial: &'a Self) -> impl Iterator<Item = String> {
+        let continues = |limit: &&Limit| trial.limits.iter().any(|old| old.id == limit.id);
+        self.limits.iter().filter(|limit| limit.billed).filter(continues).map(|limit| {
+            format!(
+                "limit \"{}\" keeps the usage that it has counted in shadow mode. That is never overage, but it is part of \
+                 `used` and has used up the quota, so callers beyond it are denied or pay overage at once: to start at 0, \
+                 give the limit a new `id`",
+                limit.name
+            )
+        })
+    }
+
     fn anchors(&self) -> BTreeSet<&str> {
         self.limits.iter().filter_map(|limit| limit.anchor.as_deref()).collect()
     }
@@ -57,7 +74,8 @@ impl Policy {
             format!("no old policy uses the attribute `{name}`: make sure that checks send it")
         }));
 
-        let old_anchors = old.map(Self::anchors).unwrap_or_default();
+        // A trial skips a check without a date.
+        let old_anchors = old.filter(|old| !old.shadow).map(Self::anchors).unwrap_or_default();
         texts.extend(
             self.anchors()
                 .difference(&old_anchors)
@@ -65,7 +83,13 @@ impl Policy {
         );
 
         let accepts_keys_of = |old: &Self| old.key.iter().all(|names| self.key.contains(names));
-        if self.requires_key() && !old.is_some_and(|old| old.requires_key() && accepts_keys_of(old))
+        // A check that lacks an attribute in `match` never reaches the policy.
+        let is_matched =
+            |name: &str| self.matches.iter().any(|it| *it.attribute == *name && !it.negated);
+        let always_has_key = self.key.iter().any(|names| names.iter().all(|name| is_matched(name)));
+        if self.requires_key()
+            && !always_has_key
+            && !old.is_some_and(|old| old.requires_key() && accepts_keys_of(old))
         {
             let keys: Vec<_> = self.key.iter().map(|names| names.join("` and `")).collect();
             let keys = keys.join("`, or `");

@@ -21,13 +21,16 @@ const CLOSE_MS = 5000;
 
 /** Equal checks. Those in `delivery` may have reached a node, so its key and count never change. */
 interface Entry {
+  body: string;
+  /** The status of their responses, or 0 if it is never free. */
+  status: number;
   waiting: number;
   delivery?: { key: string; count: number; giveUpAt: number; retryAt: number; backoffMs: number };
 }
 
 /** Keeps the checks that failed open, and delivers them once a node is back. */
 export class Outbox {
-  private readonly byBody = new Map<string, Entry>();
+  private readonly entries = new Map<string, Entry>();
   private bytes = 0;
   private readonly unbilled: Unbilled;
   private isRunning = false;
@@ -43,36 +46,37 @@ export class Outbox {
   }
 
   /** Takes a call that failed open with `error`. */
-  add(call: api.Call<unknown>, error: TidegateError): void {
+  add(call: api.Call<unknown>, error: TidegateError, responseStatus: number): void {
     const body = call.body!;
     beforeExit(this.onExit, true);
     if (!(error instanceof UnsentError)) return this.unbilled.add("sent", body);
     if (call.path !== api.CHECK_PATH) return this.unbilled.add("reserved", body);
     if (call.idempotencyKey) return this.unbilled.add("keyed", body);
 
-    const entry = this.byBody.get(body);
+    const status = responseStatus < 300 ? 0 : responseStatus;
+    const entry = this.entries.get(nameOf({ body, status }));
     if (entry) return void (entry.waiting += 1);
     const bytes = sizeOf(body);
     if (this.bytes + bytes > MAX_BYTES) return this.unbilled.add("full", body);
-    this.byBody.set(body, { waiting: 1 });
+    this.entries.set(nameOf({ body, status }), { body, status, waiting: 1 });
     this.bytes += bytes;
     if (!this.isRunning) void this.run();
   }
 
   /** Delivers for at most 5 s, and logs what is left. Unless `waitForNode` is set, it stops if no node is reachable. */
   async drain({ waitForNode }: { waitForNode: boolean }): Promise<void> {
-    if (this.byBody.size > 0) {
+    if (this.entries.size > 0) {
       const timer = new AbortController();
       // Deliveries do not keep the process alive, but this timer does.
       const expired = delay(CLOSE_MS, { signal: timer.signal }).catch(() => {});
       await Promise.race([this.deliverAll(waitForNode), expired]);
       timer.abort();
     }
-    for (const [body, { waiting, delivery }] of this.byBody) {
+    for (const { body, waiting, delivery } of this.entries.values()) {
       if (delivery) this.unbilled.add("unconfirmed", body, delivery.count);
       if (waiting > 0) this.unbilled.add("closed", body, waiting);
     }
-    this.byBody.clear();
+    this.entries.clear();
     this.bytes = 0;
     this.unbilled.flush();
     beforeExit(this.onExit, false);
@@ -81,28 +85,28 @@ export class Outbox {
   private async run(): Promise<void> {
     this.isRunning = true;
     do await delay(ROUND_INTERVAL_MS, { ref: false }).then(() => this.deliverAll(true));
-    while (this.byBody.size > 0);
+    while (this.entries.size > 0);
     this.isRunning = false;
   }
 
   private async deliverAll(waitForNode: boolean): Promise<void> {
     for (;;) {
       const reachable = await (this.round ??= this.deliverRound().finally(() => (this.round = undefined)));
-      if (this.byBody.size === 0 || !(reachable || waitForNode)) return;
+      if (this.entries.size === 0 || !(reachable || waitForNode)) return;
       await delay(ROUND_INTERVAL_MS, { ref: false });
     }
   }
 
   /** Attempts the entries that are due. Resolves to `false` if no node was reachable. */
   private async deliverRound(): Promise<boolean> {
-    const entries = this.byBody.entries();
+    const entries = this.entries.values();
     let failures = 0;
     let reachable = true;
     const work = async () => {
-      for (const [body, entry] of entries) {
+      for (const entry of entries) {
         if (!reachable || failures >= MAX_FAILURES) return;
         if (entry.delivery && now() < entry.delivery.retryAt) continue;
-        const outcome = await this.deliver(body, entry);
+        const outcome = await this.deliver(entry);
         if (outcome === "unsent") reachable = false;
         failures = outcome === "done" ? 0 : failures + 1;
       }
@@ -111,7 +115,8 @@ export class Outbox {
     return reachable;
   }
 
-  private async deliver(body: string, entry: Entry): Promise<"done" | "failed" | "unsent"> {
+  private async deliver(entry: Entry): Promise<"done" | "failed" | "unsent"> {
+    const { body, status } = entry;
     const isFirst = !entry.delivery;
     if (!entry.delivery) {
       const key = randomId() + randomId();
@@ -123,12 +128,12 @@ export class Outbox {
     const { key, count } = delivery;
     if (now() >= delivery.giveUpAt) {
       this.unbilled.add("unconfirmed", body, count);
-      return this.finish(body, entry);
+      return this.finish(entry);
     }
 
-    const result = await this.region.call(api.deliver(body, count, key)).catch((error: Error) => error);
+    const result = await this.region.call(api.deliver(body, count, status, key)).catch((error: Error) => error);
     // The client has closed meanwhile, and has logged the entry.
-    if (this.byBody.get(body) !== entry) return "done";
+    if (this.entries.get(nameOf(entry)) !== entry) return "done";
     if (result instanceof UnsentError) {
       if (isFirst) Object.assign(entry, { waiting: entry.waiting + count, delivery: undefined });
       return "unsent";
@@ -137,22 +142,26 @@ export class Outbox {
       delivery.backoffMs = Math.min(2 * delivery.backoffMs || ROUND_INTERVAL_MS, MAX_BACKOFF_MS);
       delivery.retryAt = now() + delivery.backoffMs;
       // At the end of the queue, it cannot hold up the others.
-      this.byBody.delete(body);
-      this.byBody.set(body, entry);
+      this.entries.delete(nameOf(entry));
+      this.entries.set(nameOf(entry), entry);
       return "failed";
     }
     this.onResponse();
     const { accepted } = result.body;
     if (accepted === undefined) this.unbilled.add("rejected", body, count);
     else if (accepted < count) this.unbilled.add("refused", body, count - accepted);
-    return this.finish(body, entry);
+    return this.finish(entry);
   }
 
-  private finish(body: string, entry: Entry): "done" {
+  private finish(entry: Entry): "done" {
     entry.delivery = undefined;
-    if (entry.waiting === 0 && this.byBody.delete(body)) this.bytes -= sizeOf(body);
+    if (entry.waiting === 0 && this.entries.delete(nameOf(entry))) this.bytes -= sizeOf(entry.body);
     return "done";
   }
+}
+
+function nameOf({ body, status }: Pick<Entry, "body" | "status">): string {
+  return `${status} ${body}`;
 }
 
 function sizeOf(body: string): number {

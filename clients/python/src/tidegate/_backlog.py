@@ -40,6 +40,7 @@ class _Entry:
 
     due: float
     body: bytes = field(compare=False)
+    status: int = field(compare=False)  # Of their responses, or 0 if it is never free.
     count: int = field(default=0, compare=False)
     key: str = field(default_factory=lambda: os.urandom(16).hex(), compare=False)
     first_sent: float = field(default=math.inf, compare=False)
@@ -58,15 +59,17 @@ class Backlog:
     def _reset(self) -> None:
         self._lock = RLock()
         self._queue: list[_Entry] = []  # A heap.
-        self._unsent: dict[bytes, _Entry] = {}  # The entries of the queue that may still grow.
+        # The entries of the queue that may still grow, by body and status.
+        self._unsent: dict[tuple[bytes, int], _Entry] = {}
         self._in_flight: dict[str, _Entry] = {}
         self._bytes = 0
         self._workers = 0
         self._resume_at = self._unreachable_at = -math.inf
         self._losses = Losses()
 
-    def add(self, request: Request, was_sent: bool) -> None:
+    def add(self, request: Request, was_sent: bool, status: int) -> None:
         """Takes a request that failed open. It is delivered only if nothing else can bill it."""
+        status = status if status >= 300 else 0
         with self._lock:
             if request.path != "/v1/check":
                 self._losses.add("dropped: they are reservations", request.body)
@@ -74,12 +77,12 @@ class Backlog:
                 self._losses.add("doubtful: a node may have billed them", request.body)
             elif request.idempotency_key is not None:
                 self._losses.add("doubtful: they have an idempotency key", request.body)
-            elif entry := self._unsent.get(request.body):
+            elif entry := self._unsent.get((request.body, status)):
                 entry.count += 1
             elif self._bytes + len(request.body) + ENTRY_BYTES > MAX_BYTES:
                 self._losses.add("dropped: the memory for them is full", request.body)
             else:
-                self._put(_Entry(monotonic(), request.body, 1))
+                self._put(_Entry(monotonic(), request.body, status, 1))
             self._start_workers()
 
     def drain(self, deadline: float, *, awaits_nodes: bool) -> Steps[None]:
@@ -103,7 +106,7 @@ class Backlog:
 
     def _put(self, entry: _Entry) -> None:
         if entry.first_sent == math.inf:
-            equal = self._unsent.setdefault(entry.body, entry)
+            equal = self._unsent.setdefault((entry.body, entry.status), entry)
             if equal is not entry:
                 equal.count += entry.count
                 return
@@ -134,9 +137,9 @@ class Backlog:
         entry = heapq.heappop(self._queue)
         self._in_flight[entry.key] = entry
         if entry.first_sent == math.inf:
-            del self._unsent[entry.body]
+            del self._unsent[entry.body, entry.status]
             if entry.count > MAX_CHECKS:
-                self._put(_Entry(entry.due, entry.body, entry.count - MAX_CHECKS))
+                self._put(_Entry(entry.due, entry.body, entry.status, entry.count - MAX_CHECKS))
                 entry.count = MAX_CHECKS
         return entry
 
@@ -147,7 +150,8 @@ class Backlog:
             self._finish(entry, "doubtful: no node confirmed their delivery", entry.count)
             return True
 
-        request = Request("POST", f"/v1/deliver?count={entry.count}", entry.body, entry.key)
+        query = f"count={entry.count}" + (f"&status={entry.status}" if entry.status else "")
+        request = Request("POST", f"/v1/deliver?{query}", entry.body, entry.key)
         try:
             response = run(self._region.call(request, lambda response: response))
         except NotSentError:

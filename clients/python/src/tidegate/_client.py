@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from . import _calls
@@ -19,6 +20,7 @@ from ._connection import Request
 from ._decision import Decision
 from ._denials import Denials
 from ._errors import NotAllowedError
+from ._finish import once, promising_finish, redeem, will_finish
 from ._late import release_late_grants
 from ._log import ThrottledLog
 from ._region import Region
@@ -111,7 +113,7 @@ class Client:
         fails_open = self._fails_open(on_failure)
         request = _calls.check(attributes, cost, renew, **fields)
         decision = run(self._region.decide(request))
-        return self._conclude(request, self._with_slot(decision, renew), fails_open)
+        return self._conclude(request, self._with_tokens(decision, renew), fails_open)
 
     async def acheck(
         self,
@@ -126,7 +128,7 @@ class Client:
         fails_open = self._fails_open(on_failure)
         request = _calls.check(attributes, cost, renew, **fields)
         decision = await self._shared.decide(request)
-        return self._conclude(request, self._with_slot(decision, renew), fails_open)
+        return self._conclude(request, self._with_tokens(decision, renew), fails_open)
 
     def acquire(
         self, attributes: Attributes, cost: int = 1, *, timeout: float, **fields: Unpack[Fields]
@@ -278,7 +280,7 @@ class Client:
 
     def _batch(self, checks: Iterable[Mapping[str, Any]]) -> Steps[list[Decision]]:
         decisions = yield from self._region.call(*_calls.batch(checks))
-        return [self._with_slot(decision) for decision in decisions]
+        return [self._with_tokens(decision) for decision in decisions]
 
     def _reserve(self, request: Request) -> Steps[Decision]:
         decision = yield from self._region.decide(request)
@@ -299,7 +301,10 @@ class Client:
         require_on_failure(mode)
         return mode == "open"
 
-    def _with_slot(self, decision: Decision, renews: bool = False) -> Decision:
+    def _with_tokens(self, decision: Decision, renews: bool = False) -> Decision:
+        if receipt := decision.body.get("receipt"):
+            refund = partial(redeem, self._region, decision._node, receipt)
+            decision = replace(decision, _finish=once(refund))
         token = decision.body.get("reservation")
         if not token:
             return decision
@@ -308,19 +313,16 @@ class Client:
             slot.renew_every(renewal_interval(decision, _calls.SLOT_TTL_SECONDS))
         return replace(decision, _slot=slot)
 
-    def _bridge_outage(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
+    def _conclude(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
         """Keeps denials in force while no node responds, and bills later what fails open."""
         if request.path == "/v1/check":
             decision = self._denials.apply(request.body, decision)
         if fails_open and decision._may_fail_open:
-            self._backlog.add(request, decision._was_sent)
-        return decision
-
-    def _conclude(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
-        decision = self._bridge_outage(request, decision, fails_open)
-        if fails_open and decision._may_fail_open:
             self._fail_open_log.warn(f"failing open, so limits are not enforced: {decision.error}")
-            return Decision("unavailable", 200, error=decision.error)
+            deliver = once(partial(self._backlog.add, request, decision._was_sent))
+            if not will_finish():
+                deliver(200)
+            return Decision("unavailable", 200, error=decision.error, _finish=deliver)
         if decision.error:
             self._log.warn(f"a check is {decision.outcome}: {decision.error}")
         return decision
@@ -332,11 +334,15 @@ _CHECK, _ACHECK = Client.check, Client.acheck
 async def acheck_for_middleware(
     client: Client, attributes: Attributes, cost: int, **options: Any
 ) -> Decision:
-    """Calls `acheck`, unless a test or a subclass has replaced only `check`."""
+    """Calls `acheck`, unless a test or a subclass has replaced only `check`.
+
+    The caller must call `finish`.
+    """
     check, acheck = (
         getattr(client.check, "__func__", None),
         getattr(client.acheck, "__func__", None),
     )
-    if check is not _CHECK and acheck is _ACHECK:
-        return await asyncio.to_thread(client.check, attributes, cost, renew=True, **options)
-    return await client.acheck(attributes, cost, renew=True, **options)
+    with promising_finish():
+        if check is not _CHECK and acheck is _ACHECK:
+            return await asyncio.to_thread(client.check, attributes, cost, renew=True, **options)
+        return await client.acheck(attributes, cost, renew=True, **options)

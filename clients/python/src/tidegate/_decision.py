@@ -1,6 +1,6 @@
 """Translates a node's decision into an HTTP response."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -42,6 +42,12 @@ class Decision:
     _was_sent: bool = field(default=True, repr=False, compare=False)
     _node: int = field(default=0, repr=False, compare=False)
     _slot: "Slot | None" = field(default=None, repr=False, compare=False)
+    _finish: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
+
+    def finish(self, status: int) -> None:
+        """Takes your response's status, and refunds one in `free_statuses`. It never blocks."""
+        if self._finish:
+            self._finish(status)
 
     def release(self) -> None:
         """Frees the concurrency slots that this check took, if any. It is safe to repeat."""

@@ -63,6 +63,16 @@ def free_in_background(region: Region, request: Request, granting_node: int) -> 
     _releases.submit(free())
 
 
+def refund_in_background(region: Region, request: Request, granting_node: int) -> None:
+    """Delivers the receipt of a request with a free status."""
+
+    def refund() -> Steps[None]:
+        if reason := (yield from deliver(region, request, granting_node)):
+            region.settlement_log.warn(f"a request with a free status is billed: {reason}")
+
+    _releases.submit(refund())
+
+
 def _log_unreleased(region: Region, reason: str | None) -> None:
     if reason not in (None, EXPIRED):
         region.settlement_log.warn(f"a reservation or concurrency slot was not released: {reason}")

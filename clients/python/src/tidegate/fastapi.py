@@ -4,8 +4,10 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple
 
+from starlette.exceptions import HTTPException
 from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -86,7 +88,12 @@ class RateLimit:
                 handlers.setdefault(NotAllowedError, denial_handler)
                 raise NotAllowedError(decision)
             response.headers.update(decision.headers)
-            yield decision
+            try:
+                yield decision
+            except Exception as error:
+                decision.finish(_status_of(request, error))
+                raise
+            decision.finish(response.status_code or 200)
 
     @asynccontextmanager
     async def _admit(self, request: HTTPConnection, key: Key = None) -> AsyncIterator[Decision]:
@@ -96,7 +103,7 @@ class RateLimit:
             yield check
             return
         if (earlier := recall_pass(request.scope, check)) is not None:
-            yield earlier  # The outer limiter holds the slot.
+            yield replace(earlier, _finish=None)  # The outer limiter holds the slot, and finishes.
             return
 
         decision = await acheck_for_middleware(
@@ -112,7 +119,11 @@ class RateLimit:
             if decision.delay:
                 await asyncio.sleep(decision.delay)
             yield decision
+        except Exception:
+            decision.finish(500)
+            raise
         finally:
+            decision.finish(200)  # Unless it has a status already. A cancelled request is billed.
             leave()
             await decision.arelease()
 
@@ -184,6 +195,7 @@ class RateLimitMiddleware:
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
+                decision.finish(message["status"])
                 message = {**message, "headers": _merge(message.get("headers", ()), decision)}
             if scope["type"] == "websocket" and message["type"].startswith("http."):
                 message = {**message, "type": f"websocket.{message['type']}"}
@@ -206,6 +218,14 @@ class RateLimitMiddleware:
 
 def _problem_response(request: HTTPConnection, decision: Decision) -> Response:
     return JSONResponse(decision.problem, decision.status, decision.headers, PROBLEM_TYPE)
+
+
+def _status_of(request: HTTPConnection, error: Exception) -> int:
+    """Predicts an exception's status. That of the application's own handler is taken for 200."""
+    if isinstance(error, HTTPException):
+        return error.status_code
+    handlers, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
+    return 200 if isinstance(error, tuple(handlers)) else 500
 
 
 def _ends_with_large_body(message: Message) -> bool:

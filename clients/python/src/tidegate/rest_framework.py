@@ -88,13 +88,18 @@ def _release_after(view: Any, decision: Decision, leave: Callable[[], None]) -> 
             response = finalize_response(*args, **kwargs)
             return response
         finally:
+            decision.finish(getattr(response, "status_code", 500))
             if not defer_release(view.request._request, response, decision):
                 decision.release()
 
     def release_and_handle(error: Exception) -> Any:
         leave()
         decision.release()
-        return handle_exception(error)
+        try:
+            return handle_exception(error)
+        except Exception:
+            decision.finish(500)
+            raise
 
     view.finalize_response = finalize_and_release
     view.handle_exception = release_and_handle

@@ -2,9 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use hyper::StatusCode;
 use serde::Deserialize;
 use tokio::{
     join,
+    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
 };
@@ -29,6 +32,13 @@ const MAX_IN_FLIGHT: usize = 4;
 
 /// A client's undelivered checks. When it is dropped, its task still delivers for as long as `close` would.
 pub(crate) struct Backlog(Arc<Courier>);
+
+/// A check that failed open, and that no node can have started.
+#[derive(Debug)]
+pub(crate) struct UnsentCheck {
+    pub(crate) body: Bytes,
+    pub(crate) units: u64,
+}
 
 struct Courier {
     nodes: Arc<Nodes>,
@@ -64,9 +74,10 @@ impl Backlog {
         }))
     }
 
-    /// Remembers a check that failed open, and that no node can have started.
-    pub(crate) fn push(&self, body: &[u8], units: u64) {
-        lock(&self.0.queue).push(body, units);
+    /// Remembers a check whose request has ended with this status.
+    pub(crate) fn push(&self, UnsentCheck { body, units }: UnsentCheck, status: StatusCode) {
+        let status = (status.as_u16() >= 300).then_some(status.as_u16());
+        lock(&self.0.queue).push((body, status), units);
         self.start_task();
     }
 
@@ -82,8 +93,11 @@ impl Backlog {
     }
 
     fn start_task(&self) {
-        if let Ok(permit) = Arc::clone(&self.0.task).try_acquire_owned() {
-            tokio::spawn(Arc::clone(&self.0).run(permit));
+        // A request may be dropped while its runtime shuts down.
+        if let Ok(runtime) = Handle::try_current()
+            && let Ok(permit) = Arc::clone(&self.0.task).try_acquire_owned()
+        {
+            runtime.spawn(Arc::clone(&self.0).run(permit));
         }
     }
 }
@@ -148,7 +162,7 @@ impl Courier {
             let sent = Instant::now();
             let is_outage = !self.nodes.is_any_available();
             let Some(delivery) = lock(&self.queue).poll(sent, due_by, is_outage) else { return };
-            let call = Call::deliver(delivery.body.clone(), delivery.count, delivery.key);
+            let call = Call::deliver(delivery.check.clone(), delivery.count, delivery.key);
             let mut attempt = InFlight {
                 queue: &self.queue,
                 delivery: Some(delivery),

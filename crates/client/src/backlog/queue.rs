@@ -31,10 +31,13 @@ pub(crate) enum LeftOut {
     Closed,
 }
 
+/// The body of a check, and the status of its response unless that is never free.
+pub(super) type EqualChecks = (Bytes, Option<u16>);
+
 /// Equal checks that are billed together.
 #[derive(Debug)]
 pub(super) struct Delivery {
-    pub(super) body: Bytes,
+    pub(super) check: EqualChecks,
     pub(super) count: u64,
     pub(super) key: u128,
     /// The units of one check, for the log.
@@ -55,7 +58,7 @@ pub(super) enum Receipt {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    unsent: BTreeMap<Bytes, Delivery>,
+    unsent: BTreeMap<EqualChecks, Delivery>,
     /// By the time of their next attempt, and their key.
     unconfirmed: BTreeMap<(Instant, u128), Delivery>,
     /// Includes the deliveries in flight.
@@ -89,23 +92,23 @@ impl Queue {
         !self.left_out.is_empty()
     }
 
-    pub(super) fn push(&mut self, body: &[u8], units: u64) {
-        if let Some(equal) = self.unsent.get_mut(body) {
+    pub(super) fn push(&mut self, check: EqualChecks, units: u64) {
+        if let Some(equal) = self.unsent.get_mut(&check) {
             equal.count += 1;
-        } else if self.bytes + size_of_entry(body) > MAX_BYTES {
+        } else if self.bytes + size_of_entry(&check) > MAX_BYTES {
             self.leave_out(LeftOut::Full, 1, units);
         } else {
-            self.add_unsent(Bytes::copy_from_slice(body), 1, units);
+            self.add_unsent(check, 1, units);
         }
     }
 
-    /// Adds a delivery with a new key. No unsent one may have the same body.
-    fn add_unsent(&mut self, body: Bytes, count: u64, units: u64) {
-        self.bytes += size_of_entry(&body);
+    /// Adds a delivery with a new key. No unsent one may have equal checks.
+    fn add_unsent(&mut self, check: EqualChecks, count: u64, units: u64) {
+        self.bytes += size_of_entry(&check);
         let key = u128::from(random()) << 64 | u128::from(random());
         let delivery =
-            Delivery { body, count, key, units, first_sent: None, backoff: INITIAL_BACKOFF };
-        self.unsent.insert(delivery.body.clone(), delivery);
+            Delivery { check, count, key, units, first_sent: None, backoff: INITIAL_BACKOFF };
+        self.unsent.insert(delivery.check.clone(), delivery);
     }
 
     pub(super) fn leave_out(&mut self, reason: LeftOut, checks: u64, units_each: u64) {
@@ -126,10 +129,10 @@ impl Queue {
         is_outage: bool,
     ) -> Option<Delivery> {
         if (!is_outage || self.unconfirmed.is_empty())
-            && let Some((body, mut delivery)) = self.unsent.pop_first()
+            && let Some((check, mut delivery)) = self.unsent.pop_first()
         {
             if delivery.count > MAX_CHECKS {
-                self.add_unsent(body, delivery.count - MAX_CHECKS, delivery.units);
+                self.add_unsent(check, delivery.count - MAX_CHECKS, delivery.units);
                 delivery.count = MAX_CHECKS;
             }
             return Some(delivery);
@@ -160,11 +163,11 @@ impl Queue {
                 self.unconfirmed.insert((now + INITIAL_BACKOFF, delivery.key), delivery);
             }
             Receipt::NotSent => {
-                if let Some(equal) = self.unsent.remove(&delivery.body) {
-                    self.bytes -= size_of_entry(&equal.body);
+                if let Some(equal) = self.unsent.remove(&delivery.check) {
+                    self.bytes -= size_of_entry(&equal.check);
                     delivery.count += equal.count;
                 }
-                self.unsent.insert(delivery.body.clone(), delivery);
+                self.unsent.insert(delivery.check.clone(), delivery);
             }
             Receipt::Unconfirmed => {
                 let due = now + delivery.backoff;
@@ -199,12 +202,12 @@ impl Queue {
     }
 
     fn end(&mut self, delivery: &Delivery, reason: LeftOut, unbilled: u64) {
-        self.bytes -= size_of_entry(&delivery.body);
+        self.bytes -= size_of_entry(&delivery.check);
         self.leave_out(reason, unbilled, delivery.units);
     }
 }
 
-const fn size_of_entry(body: &[u8]) -> usize {
+const fn size_of_entry((body, _): &EqualChecks) -> usize {
     body.len() + ENTRY_BYTES
 }
 
@@ -217,7 +220,7 @@ mod tests {
         let mut queue = Queue::default();
         let body = |byte| vec![byte; MAX_BYTES / 2 - ENTRY_BYTES];
         for byte in [1, 2, 3, 3, 1] {
-            queue.push(&body(byte), 5);
+            queue.push((body(byte).into(), None), 5);
         }
         assert_eq!(Vec::from_iter(queue.unsent.values().map(|it| it.count)), [2, 1]);
         queue.abandon();
@@ -228,10 +231,10 @@ mod tests {
     #[test]
     fn equal_checks_join_a_delivery_only_until_it_is_sent() {
         let (mut queue, now) = (Queue::default(), Instant::now());
-        queue.push(b"a", 1);
+        queue.push(("a".into(), None), 1);
         for receipt in [Receipt::NotSent, Receipt::Unconfirmed] {
             let delivery = queue.poll(now, now, true).unwrap();
-            queue.push(b"a", 1);
+            queue.push(("a".into(), None), 1);
             queue.handle_receipt(delivery, receipt, now, now);
         }
         assert!(queue.poll(now, now, true).is_none(), "an outage puts no second one in doubt");
@@ -249,7 +252,7 @@ mod tests {
     #[test]
     fn more_checks_than_a_node_accepts_are_split() {
         let (mut queue, now) = (Queue::default(), Instant::now());
-        queue.add_unsent(Bytes::from_static(b"a"), MAX_CHECKS + 2, 1);
+        queue.add_unsent(("a".into(), None), MAX_CHECKS + 2, 1);
         let deliveries = [(); 2].map(|()| queue.poll(now, now, false).unwrap());
         assert_eq!([deliveries[0].count, deliveries[1].count], [MAX_CHECKS, 2]);
         assert_ne!(deliveries[0].key, deliveries[1].key);
@@ -264,7 +267,7 @@ mod tests {
     #[test]
     fn a_delivery_is_given_up_ten_minutes_after_it_was_first_sent() {
         let (mut queue, start) = (Queue::default(), Instant::now());
-        queue.push(b"a", 3);
+        queue.push(("a".into(), None), 3);
         for (seconds, receipt) in
             [(0, Receipt::NotSent), (900, Receipt::Unconfirmed), (1_499, Receipt::Unconfirmed)]
         {

@@ -2,13 +2,15 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use hyper::StatusCode;
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument as _, field::Empty, info_span};
 
 use super::{Client, ClientParts};
 use crate::{
     admission::{Admission, DecisionSource, OnFailure, Outcome},
-    backlog::LeftOut,
+    backlog::{LeftOut, UnsentCheck},
     call::{Attempt, Call, ReserveOptions},
     charge::Charge,
     error::Error,
@@ -108,6 +110,23 @@ impl Client {
         self.reserve_or(charge.into(), options, None).await
     }
 
+    /// Takes the status of the response to an allowed request. If its limit lists that in `free_statuses`, the check is
+    /// refunded in the background. The layer calls this for you.
+    pub fn finish(&self, admission: &Admission, status: StatusCode) {
+        // Most responses are successes, and their checks' bodies need no parsing.
+        let response = (status.as_u16() >= 300).then(|| admission.response()).flatten();
+        let Some(receipt) = response.and_then(|it| it.decision.receipt.as_deref()) else { return };
+
+        let class = format!("{}xx", status.as_u16() / 100);
+        if receipt.split('.').any(|free| free == status.as_str() || free == class) {
+            self.0.nodes.settle_in_background(None, Call::redeem(receipt, status.as_u16()));
+        }
+    }
+
+    pub(crate) fn deliver_later(&self, check: UnsentCheck, status: StatusCode) {
+        self.0.backlog.push(check, status);
+    }
+
     /// Checks with this failure mode, or else with the client's.
     pub(crate) async fn check_or(
         &self,
@@ -183,7 +202,14 @@ impl Client {
             OnFailure::Open if call.idempotency_key.is_some() => {
                 backlog.leave_out(LeftOut::IdempotencyKey, charge.units());
             }
-            OnFailure::Open => backlog.push(&call.body, charge.units()),
+            OnFailure::Open => {
+                let check =
+                    UnsentCheck { body: Bytes::copy_from_slice(&call.body), units: charge.units() };
+                match charge.unsent {
+                    Some(unsent) => _ = unsent.set(check),
+                    None => backlog.push(check, StatusCode::OK),
+                }
+            }
         }
         Err(error)
     }

@@ -19,6 +19,7 @@ use serde_json::Value;
 use tower_layer::Layer;
 use tower_service::Service;
 
+use self::bill::Bill;
 use crate::{
     admission::{Admission, OnFailure},
     call::{OnExpiry, ReserveOptions},
@@ -38,6 +39,7 @@ use body::{RequestGuard, write_body};
 use pass::Pass;
 use route::normalized;
 
+mod bill;
 mod body;
 mod ip;
 mod key;
@@ -151,7 +153,12 @@ impl RateLimitLayer {
     }
 
     /// Decides a request, and waits for a shaper's delay.
-    async fn admit(&self, pass: &Pass, request: &Parts) -> (Admission, RequestGuard) {
+    async fn admit(
+        &self,
+        pass: &Pass,
+        request: &Parts,
+        bill: &mut Bill<'_>,
+    ) -> (Admission, RequestGuard) {
         let &Pass { ref key, cost, on_failure, .. } = pass;
         let mut attributes = Vec::with_capacity(key.len() + 2);
         attributes.extend(key.iter().map(|(name, value)| (*name, value.as_str())));
@@ -166,8 +173,13 @@ impl RateLimitLayer {
             .traceparent(header("traceparent"))
             .request_id(header("x-request-id"));
         let Some(ttl) = self.reserve else {
-            let charge = Charge { slot_ttl_ms: Some(SLOT_TTL.as_millis() as u64), ..charge };
+            let charge = Charge {
+                slot_ttl_ms: Some(SLOT_TTL.as_millis() as u64),
+                unsent: Some(&bill.unsent),
+                ..charge
+            };
             let admission = self.client.check_or(charge, on_failure).await;
+            bill.admission = Some(admission.clone());
             let guard = RequestGuard { slot: admission.0.slot_guard(), reservation: None };
             if let Some(slot) = &guard.slot.0 {
                 slot.keep_renewing(shortest_hold(&admission, SLOT_TTL) / 3);
@@ -229,14 +241,19 @@ where
                 return Ok(response.map(|body| ResponseBody::new(body, None)));
             }
 
-            let (admission, guard) = pass.layer.admit(&pass, &head).await;
+            let layer = Arc::clone(&pass.layer);
+            let mut bill = Bill::new(&layer.client);
+            let (admission, guard) = layer.admit(&pass, &head, &mut bill).await;
             let guard = guard.shared();
             let mut response = if admission.is_allowed() {
                 pass.record(&mut head.extensions);
                 if let Some(guard) = &guard {
                     Box::pin(upgrade::share_guard(&mut head.extensions, guard)).await;
                 }
-                inner.call(Request::from_parts(head, body)).await?
+                let result = inner.call(Request::from_parts(head, body)).await;
+                bill.status =
+                    result.as_ref().map_or(StatusCode::INTERNAL_SERVER_ERROR, Response::status);
+                result?
             } else {
                 let mut response = denial(&head, admission.status(), &admission.problem());
                 add_grpc_pushback(&mut response, &admission);

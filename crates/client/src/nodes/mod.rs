@@ -224,13 +224,13 @@ impl Nodes {
     /// replicate the refund at once.
     pub(crate) async fn settle(
         self: &Arc<Self>,
-        made_by: &Arc<Node>,
+        made_by: Option<&Arc<Node>>,
         call: Result<Call, Error>,
     ) -> Result<(), Error> {
         let call = call?;
         let send = async |at_maker| {
             self.send_with_long_timeout::<IgnoredAny>(&call, |node| {
-                Arc::ptr_eq(node, made_by) == at_maker
+                made_by.is_none_or(|own| Arc::ptr_eq(node, own) == at_maker)
             })
             .await
         };
@@ -252,16 +252,24 @@ impl Nodes {
         made_by: &Arc<Node>,
         token: &str,
     ) -> Option<JoinHandle<()>> {
+        self.settle_in_background(Some(made_by), Call::cancel(token))
+    }
+
+    /// Like [`settle`](Self::settle), in a task that closing the client waits for.
+    pub(crate) fn settle_in_background(
+        self: &Arc<Self>,
+        made_by: Option<&Arc<Node>>,
+        call: Result<Call, Error>,
+    ) -> Option<JoinHandle<()>> {
         let Ok(runtime) = Handle::try_current() else {
             telemetry::record_unsettled(&Error::runtime_shut_down());
             return None;
         };
         let nodes = Arc::clone(self);
-        let made_by = Arc::clone(made_by);
-        let call = Call::cancel(token);
+        let made_by = made_by.cloned();
         let work = self.work.begin();
         Some(runtime.spawn(async move {
-            if let Err(error) = nodes.settle(&made_by, call).await
+            if let Err(error) = nodes.settle(made_by.as_ref(), call).await
                 && !error.is_not_found()
             {
                 telemetry::record_unsettled(&error);

@@ -95,7 +95,10 @@ impl NodeUrl {
             Endpoint::Check => builder.uri(self.check.clone()),
             Endpoint::Lines(_) => builder.uri(self.lines.clone()),
             Endpoint::Post(path) => builder.uri(format!("{}{path}", self.base)),
-            Endpoint::Deliver(count) => builder.uri(format!("{}deliver?count={count}", self.base)),
+            Endpoint::Deliver { count, status } => {
+                let status = status.map(|status| format!("&status={status}")).unwrap_or_default();
+                builder.uri(format!("{}deliver?count={count}{status}", self.base))
+            }
             Endpoint::Health => {
                 let root = self.base.strip_suffix("v1/").unwrap_or(&self.base);
                 builder.method(Method::GET).uri(format!("{root}healthz"))

@@ -2,8 +2,9 @@
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
-use super::reservation::Reservation;
+use super::{receipt::Receipt, reservation::Reservation};
 use crate::{
+    billing::Position,
     gcounter::Counts,
     ids::{Caller, Key, RegionName},
     policy::{Algorithm, Limit, OnStoreFailure, Policy},
@@ -150,6 +151,9 @@ pub struct LimitVerdict {
     /// Net units charged in the window. Unlike `used`, this does not drain over time.
     #[doc(hidden)]
     pub window_total: u64,
+    /// Where the request has left the region's count. `None` if that is unknown, as when the store has not replied.
+    #[doc(hidden)]
+    pub position: Option<Position>,
     /// Changes when the caller is reset in this window; 0 if it never was, or if the record was not read.
     #[doc(hidden)]
     pub reset_generation: u64,
@@ -201,6 +205,7 @@ impl LimitVerdict {
             is_refused: false,
             used: 0,
             window_total: 0,
+            position: None,
             reset_generation: 0,
             remaining: 0,
             reset_after: Micros(0),
@@ -289,6 +294,8 @@ pub struct Decision {
     /// The reservation created by the store, if any. An ordinary check gets one for its concurrency slots: cancel it to
     /// release them. Boxed to keep decisions cheap to move.
     pub reservation: Option<Box<Reservation>>,
+    /// Refunds the check if its request ends with a free status. Only set under limits with `free_statuses`.
+    pub receipt: Option<Box<Receipt>>,
 }
 
 impl Decision {
@@ -304,6 +311,7 @@ impl Decision {
             hidden: Vec::new(),
             blocked_for: None,
             reservation: None,
+            receipt: None,
         }
     }
 

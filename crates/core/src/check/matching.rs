@@ -141,8 +141,11 @@ impl CheckLimits {
                     plan.waived = mem::take(&mut plan.cost);
                 }
             }
-            Charging::Delivered(times) => {
-                planned.retain(|plan| plan.limit().billed || blocks(plan));
+            Charging::Delivered { times, status } => {
+                let is_free =
+                    |limit: &Limit| limit.free_statuses.iter().any(|it| it.matches(status));
+                planned
+                    .retain(|plan| plan.limit().billed && !is_free(plan.limit()) || blocks(plan));
                 for plan in planned {
                     plan.cost = plan.cost.saturating_mul(times.min(max_deliverable));
                     // Only the store knows how much fits, and the client can wait for it.

@@ -14,6 +14,7 @@ pub use descriptors::{
 pub use error::PlanError;
 pub use matching::CheckLimits;
 pub use pending::PendingCheck;
+pub use receipt::{FreeCharge, Receipt};
 pub use request::{
     Charging, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, Purpose,
     ReservationTerms,
@@ -33,8 +34,10 @@ mod matching;
 mod overrides;
 mod pending;
 pub(crate) mod plan;
+mod receipt;
 mod request;
 mod reservation;
+mod signature;
 #[cfg(test)]
 mod tests;
 mod timeout_race;

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     algorithm::LimitStatus,
+    billing::Position,
     clock::StoreClockOffset,
     ids::{Caller, Key},
     policy::{Algorithm, Attributes, Limit, OnStoreFailure, Policy, PolicySet, Scope},
@@ -248,6 +249,25 @@ impl PlannedLimit {
         self.strict.allocation.is_some() && !self.policy.shadow
     }
 
+    /// Whether it is a trial that shows what callers need, so that the store charges it even beyond its quota.
+    #[inline]
+    fn counts_past_quota(&self) -> bool {
+        self.policy.shadow
+            && !self.policy.labels.is_empty()
+            && self.limit().algorithm == Algorithm::FixedWindow
+            && !self.is_strict()
+    }
+
+    /// Whether the limit by itself allows the request that a reply is for.
+    #[inline]
+    pub(crate) fn allows(&self, purpose: Purpose, admitted: bool, reply: &OperationReply) -> bool {
+        let fits = || {
+            let uncharged = self.needed() - if admitted { self.cost } else { 0 };
+            reply.total().saturating_add(uncharged) <= self.ceiling.units
+        };
+        reply.passes && (!self.counts_past_quota() || purpose != Purpose::Charge || fits())
+    }
+
     /// Builds the operation. The store applies it before `until` or not at all.
     pub(crate) fn operation(
         &self,
@@ -269,11 +289,19 @@ impl PlannedLimit {
             Purpose::Report | Purpose::Usage => OpKind::Peek,
         };
         let must_deny = self.strict.suspension.is_some() || self.ceiling.is_spent;
+        let (max_used, demand_cap_duration) = match self.ceiling {
+            _ if purpose == Purpose::Charge && self.counts_past_quota() => {
+                (MAX_COUNT, Micros::ZERO)
+            }
+            Ceiling { units, demand_cap_duration, .. } => {
+                (if must_deny { 0 } else { units }, demand_cap_duration)
+            }
+        };
         Operation {
-            max_used: if must_deny { 0 } else { self.ceiling.units },
+            max_used,
             quota: if limit.scope == Scope::Global { limit.stored_quota() } else { 0 },
             denied: self.denied,
-            demand_cap_duration: self.ceiling.demand_cap_duration,
+            demand_cap_duration,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(MAX_COUNT, |_| self.max_held()),
             enforce: self.is_enforced(),
@@ -291,6 +319,8 @@ impl PlannedLimit {
     ) -> LimitVerdict {
         let mut verdict = self.verdict(allowed, reply.total(), reply.status, now);
         verdict.reset_generation = reply.entries.reset_generation(self.window_id);
+        let OperationReply { epoch, counts, .. } = *reply;
+        verdict.position = (!self.overflows).then_some(Position { epoch, counts, at: now });
         verdict
     }
 
@@ -345,6 +375,7 @@ impl PlannedLimit {
             regions: Vec::new(),
             worst_over_admission: None,
             window_total: total.saturating_add(self.legacy_units),
+            position: None,
             reset_generation: 0,
             record: None,
             allocation: None,

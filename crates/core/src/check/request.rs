@@ -76,9 +76,13 @@ pub enum Charging {
     Slots,
     /// All but the billed limits, which must still have room. An earlier attempt may have been charged.
     Unbilled,
-    /// Only the billed limits, this many times, up to [a bound](super::CheckLimits::max_deliverable). The requests were
-    /// served while no node responded.
-    Delivered(u64),
+    /// Only the billed limits. The requests were served while no node responded.
+    Delivered {
+        /// Their number, which counts up to [a bound](super::CheckLimits::max_deliverable).
+        times: u64,
+        /// The status of their responses. Limits under which it is free are left out.
+        status: u16,
+    },
 }
 
 /// The terms of a reservation.

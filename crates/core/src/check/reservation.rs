@@ -1,13 +1,13 @@
 //! Reservations: temporary charges of a check, in a form that any node of the region can settle.
 
 use alloc::{string::String, vec::Vec};
-use core::hash::Hasher;
 
-use bincode::{Decode, Encode, config::standard, decode_from_slice, encode_to_vec};
-use data_encoding::HEXLOWER;
-use siphasher::sip128::{Hasher128, SipHasher24};
+use bincode::{Decode, Encode, config::standard, decode_from_slice};
 
-use super::MAX_LIMITS;
+use super::{
+    MAX_LIMITS,
+    signature::{self, MAC_BYTES},
+};
 use crate::{
     amount::{Amounts, MAX_COUNT},
     ids::{Caller, HoldId, Key, RegionNumber, RequestIdHasher, Secret},
@@ -85,7 +85,6 @@ const VERSION: u8 = 7;
 /// Replaces [`VERSION`] if a limit is uncapped. Release 0.5 rejects such a token, whose settlement it would cap silently
 /// at the default quota.
 const UNCAPPED_VERSION: u8 = 8;
-const MAC_BYTES: usize = 16;
 /// Upper bounds on the encoded size of each limit, with its definition if it came with the request, and of the rest.
 const MAX_LIMIT_BYTES: usize = 320;
 const MAX_HEADER_BYTES: usize = 448;
@@ -116,29 +115,16 @@ impl Reservation {
     }
 
     /// Encodes the reservation as a hex token authenticated with `secret`.
-    ///
-    /// The token is the version, the reservation in bincode, and a 128-bit SipHash-2-4 of both.
     pub fn to_token(&self, secret: &Secret) -> String {
         let is_uncapped = self.charged.iter().any(LimitCharge::is_uncapped);
         let version = if is_uncapped { UNCAPPED_VERSION } else { VERSION };
-        let mut bytes = encode_to_vec((version, self), standard())
-            .expect("numbers and strings are always encoded");
-        bytes.extend(mac(secret, &bytes));
-        HEXLOWER.encode(&bytes)
+        signature::sign(secret, (version, self))
     }
 
     /// Decodes a token, if it was made with this secret.
     pub fn from_token(token: &str, secret: &Secret) -> Option<Self> {
-        if token.len() > MAX_TOKEN_CHARS {
-            return None;
-        }
-        let bytes = HEXLOWER.decode(token.as_bytes()).ok()?;
-        let (message, shown) = bytes.split_last_chunk::<MAC_BYTES>()?;
-        if *shown != mac(secret, message) {
-            return None;
-        }
-
-        let [VERSION | UNCAPPED_VERSION, body @ ..] = message else { return None };
+        let message = signature::verify(secret, token)?;
+        let [VERSION | UNCAPPED_VERSION, body @ ..] = &message[..] else { return None };
         // A token of 0.5 lacks the last three fields, which the extra zeros leave unset.
         let body = [body, &[0; 3]].concat();
         let (reservation, _): (Self, _) = decode_from_slice(&body, standard()).ok()?;
@@ -188,14 +174,6 @@ impl Reservation {
     pub fn cost(&self) -> u64 {
         self.estimate().get(0)
     }
-}
-
-fn mac(secret: &Secret, bytes: &[u8]) -> [u8; MAC_BYTES] {
-    let mut hasher = SipHasher24::new_with_key(&secret.0);
-    // Domain separation: no caller fingerprint uses this prefix.
-    hasher.write_u64(u64::MAX);
-    hasher.write(bytes);
-    hasher.finish128().as_bytes()
 }
 
 #[cfg(test)]
@@ -288,9 +266,9 @@ mod tests {
     #[test]
     fn token_without_the_last_fields_decodes() {
         let secret = Secret([1; 16]);
-        let mut bytes = encode_to_vec((VERSION, reservation()), standard()).unwrap();
+        let mut bytes = bincode::encode_to_vec((VERSION, reservation()), standard()).unwrap();
         bytes.truncate(bytes.len() - 3);
-        bytes.extend(mac(&secret, &bytes));
+        bytes.extend(signature::mac(&secret, &bytes));
         let digits: Vec<_> = bytes.iter().map(|byte| alloc::format!("{byte:02x}")).collect();
         assert_eq!(Reservation::from_token(&digits.concat(), &secret), Some(reservation()));
     }

@@ -63,6 +63,7 @@ pub(crate) fn decision(
         hidden,
         blocked_for: None,
         reservation: None,
+        receipt: None,
     }
 }
 

@@ -86,6 +86,11 @@ pub struct EngineStats {
 }
 
 impl<L: LockFamily> Engine<L> {
+    /// The number under which other regions count this one.
+    pub fn region_number(&self) -> RegionNumber {
+        self.node.local_region
+    }
+
     /// The status of replication to each other region that this node has met.
     pub fn other_regions(&self, now: MonoTime) -> Vec<RegionStatus> {
         self.peers.replication.with(|replication| replication.regions(now))

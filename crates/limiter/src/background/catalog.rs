@@ -126,13 +126,16 @@ impl CatalogWriter<'_> {
                 let is_billed = chunk.iter().any(|(key, _)| names.is_billed(key.limit));
                 let flow = if is_billed { Flow::BilledLabels } else { Flow::Catalog };
                 match store_histories(catalog, names, chunk, Origin::Local, flow, now).await {
-                    Ok(changes) => names.replicate(changes),
+                    Ok(changes) => {
+                        names.mark_written(chunk.iter().cloned());
+                        names.announce(&changes);
+                        names.replicate(changes);
+                    }
                     Err(error) => {
                         result = Err(error);
                         break;
                     }
                 }
-                names.mark_written(chunk.iter().cloned());
             }
         }
         result

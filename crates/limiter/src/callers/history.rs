@@ -5,23 +5,27 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
 };
 
 use bincode::{Decode, Encode};
 use tidegate_core::{
-    ids::{Key, LimitId},
+    billing::{Period, Readings, Terms},
+    ids::Key,
     policy::{Limit, Policy},
     store_guard::Flow,
-    time::{Anchor, ClusterTime, Micros, Window, WindowId},
+    time::{ClusterTime, Micros, Window},
 };
 use tidegate_store::{Catalog, StoreError, catalog::Annotation};
 
-use super::{NameCache, Profile, Version, is_in_key};
+use super::{NameCache, Profile, Version, carrier, is_in_key};
 use crate::codec;
 
 /// Beyond this size, the oldest entries are dropped. Normally, those belong to limits that no longer exist.
 pub(crate) const MAX_HISTORY_BYTES: usize = 16 << 10;
+/// The part of that which readings may take. It holds two months of days in ten regions.
+const MAX_READINGS_BYTES: usize = 12 << 10;
 /// How many updates to pass to [`store_histories`] at a time, so that checks get their turn in between.
 pub(crate) const MAX_UPDATES: usize = 512;
 const MAX_SWAP_ATTEMPTS: usize = 8;
@@ -33,15 +37,8 @@ pub(crate) struct ProfileHistory {
     expires: u32,
     /// Sorted, oldest first.
     entries: Vec<Entry>,
-}
-
-/// One window of one limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub(crate) struct Period {
-    pub(crate) limit: LimitId,
-    /// The billing day, if the limit has `anchor`.
-    pub(crate) anchor: Option<Anchor>,
-    pub(crate) window_id: WindowId,
+    /// Only for limits that [take readings](Policy::takes_readings).
+    pub(crate) readings: BTreeMap<Period, Readings>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +71,11 @@ impl ProfileHistory {
             entries.push(Entry { profile, admission: None });
         }
         entries.sort_unstable();
-        Self { expires: expires.0.div_ceil(1_000_000).try_into().unwrap_or(u32::MAX), entries }
+        Self {
+            expires: expires.0.div_ceil(1_000_000).try_into().unwrap_or(u32::MAX),
+            entries,
+            readings: BTreeMap::new(),
+        }
     }
 
     /// Decodes a history. Returns `None` if it is damaged or has another format.
@@ -86,11 +87,16 @@ impl ProfileHistory {
 
         let mut previous = Profile::default();
         let mut entries = Vec::with_capacity(stored.len());
+        let mut readings = BTreeMap::new();
         for StoredEntry { version, admission, content } in stored {
             previous = content.unwrap_or(previous);
-            entries.push(Entry { profile: Profile { version, ..previous.clone() }, admission });
+            if carrier::is_carrier(&previous) {
+                readings = carrier::unpack(&previous)?;
+            } else {
+                entries.push(Entry { profile: Profile { version, ..previous.clone() }, admission });
+            }
         }
-        Some(Self { expires, entries })
+        Some(Self { expires, entries, readings })
     }
 
     /// Decodes what the store has under `key`, where no bytes mean no history. If that fails, the node reports the key
@@ -108,6 +114,7 @@ impl ProfileHistory {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
+        let carrier = carrier::pack(&self.readings, MAX_READINGS_BYTES);
         let encode_from = |first: usize| {
             let mut previous = None;
             let stored = self.entries[first..].iter().map(|entry| {
@@ -120,7 +127,12 @@ impl ProfileHistory {
                     content: content.filter(|_| !is_repeat),
                 }
             });
-            codec::encode(&(self.expires, stored.collect::<Vec<_>>()))
+            let carrier = carrier.iter().map(|profile| StoredEntry {
+                version: Version::Unset,
+                admission: None,
+                content: Some(profile.clone()),
+            });
+            codec::encode(&(self.expires, carrier.chain(stored).collect::<Vec<_>>()))
         };
         (0..=self.entries.len())
             .map(encode_from)
@@ -128,18 +140,59 @@ impl ProfileHistory {
             .unwrap_or_default()
     }
 
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        let unread: Vec<_> = self.unread_among(&other).chain(other.unread_among(self)).collect();
+        for (period, readings) in mem::take(&mut other.readings).into_iter().chain(unread) {
+            self.readings.entry(period).or_default().merge(readings);
+        }
+
         self.expires = self.expires.max(other.expires);
         self.entries.extend(other.entries);
         self.entries.sort_unstable();
 
-        let periods: BTreeSet<_> = self.entries.iter().filter_map(Entry::period).collect();
+        let periods: BTreeSet<_> = self
+            .entries
+            .iter()
+            .filter_map(Entry::period)
+            .chain(self.readings.keys().copied())
+            .collect();
+        self.readings.retain(|period, _| is_retained(*period, &periods));
         let mut kept: BTreeSet<_> = self.entries.last().into_iter().collect();
-        for &period in periods.iter().filter(|period| period.is_retained_among(&periods)) {
+        for &period in periods.iter().filter(|period| is_retained(**period, &periods)) {
             kept.extend(self.entries.iter().rfind(|entry| entry.period() == Some(period)));
             kept.extend(self.label_sources(period).into_values());
         }
         self.entries = kept.into_iter().cloned().collect();
+    }
+
+    /// Stands in for the periods that `other` has readings of, and in which a release without readings has admitted usage.
+    fn unread_among<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = (Period, Readings)> + 'a {
+        other
+            .readings
+            .keys()
+            .filter_map(|period| Some((*period, self.of_earlier_release(*period)?)))
+    }
+
+    /// Gives a period without readings the terms that earlier releases invoiced: the quota of its last request.
+    pub(crate) fn of_earlier_release(&self, period: Period) -> Option<Readings> {
+        if self.readings.contains_key(&period) {
+            return None;
+        }
+        let entry = self.entries.iter().rfind(|entry| {
+            entry.period() == Some(period) && !matches!(entry.profile.version, Version::Credit(_))
+        })?;
+        let profile = self.completed(entry);
+        let custom = profile.quotas.iter().find(|(id, _)| *id == period.limit.0);
+        let included = custom.map_or(entry.admission.map(|(_, quota)| quota), |(_, quota)| *quota);
+        Some(Readings::of_earlier_release(Terms { tier: profile.tier().into(), included }))
+    }
+
+    /// Whether a caller's terms may have changed in some period.
+    pub(crate) fn has_several_terms(&self) -> bool {
+        self.readings.values().any(Readings::has_several_terms)
     }
 
     /// Returns the profile of the last request, admitted or not.
@@ -224,6 +277,8 @@ impl ProfileHistory {
             |entry: &Entry| (entry.admission, entry.profile.is_imported(), entry.content());
         self.expires == other.expires
             && self.entries.iter().map(outline).eq(other.entries.iter().map(outline))
+            && self.readings.keys().eq(other.readings.keys())
+            && self.readings.values().zip(other.readings.values()).all(|(a, b)| a.is_like(b))
     }
 
     pub(super) fn expires(&self) -> ClusterTime {
@@ -231,18 +286,16 @@ impl ProfileHistory {
     }
 }
 
-impl Period {
-    /// Whether the store may still have this period's counts, judging by the other periods of the caller.
-    fn is_retained_among(self, periods: &BTreeSet<Self>) -> bool {
-        let mut later = periods
-            .iter()
-            .filter(|other| other.limit == self.limit && other.window_id > self.window_id);
-        // A record holds two windows. Those of an abandoned billing day expire as time passes in the others.
-        later.clone().filter(|other| other.anchor == self.anchor).count() < 2
-            && !later.any(|other| {
-                other.anchor != self.anchor && other.window_id.0 - self.window_id.0 > 2
-            })
-    }
+/// Whether the store may still have a period's counts, judging by the other periods of the caller.
+fn is_retained(period: Period, periods: &BTreeSet<Period>) -> bool {
+    let mut later = periods
+        .iter()
+        .filter(|other| other.limit == period.limit && other.window_id > period.window_id);
+    // A record holds two windows. Those of an abandoned billing day expire as time passes in the others.
+    later.clone().filter(|other| other.anchor == period.anchor).count() < 2
+        && !later.any(|other| {
+            other.anchor != period.anchor && other.window_id.0 - period.window_id.0 > 2
+        })
 }
 
 impl Entry {
@@ -309,7 +362,7 @@ pub(crate) async fn store_histories(
     let mut changed = Vec::new();
     for _ in 0..MAX_SWAP_ATTEMPTS {
         let conflicts = catalog.write_annotations_in(flow, &annotations).await?;
-        for (note, conflict) in std::mem::take(&mut annotations).into_iter().zip(conflicts) {
+        for (note, conflict) in mem::take(&mut annotations).into_iter().zip(conflicts) {
             if let Some(bytes) = conflict
                 && let Ok(stored) = ProfileHistory::from_store(catalog, note.key, &bytes)
             {
@@ -328,6 +381,7 @@ pub(crate) async fn store_histories(
 #[cfg(test)]
 mod tests {
     use tidegate_core::policy::PolicySet;
+    use tidegate_core::time::{Anchor, WindowId};
 
     use super::*;
 

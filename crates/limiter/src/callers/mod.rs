@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict},
     finality::Incidents,
-    ids::{Caller, LimitId},
+    ids::{Caller, LimitId, RegionNumber},
     policy::Policy,
     time::{ClusterTime, MonoTime},
 };
@@ -23,23 +23,29 @@ use tidegate_store::catalog::CallerSlice;
 pub use directory::CustomerDirectory;
 pub(crate) use directory::borrowed;
 pub(crate) use history::{
-    HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, Period, ProfileHistory, store_histories,
+    HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, ProfileHistory, store_histories,
 };
 pub(crate) use names::NameCache;
 pub(crate) use profile::{Profile, Version, name_key, names_of};
 pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
 pub(crate) use scores::{LimitScores, Score, Scoreboard};
+pub(crate) use statement::date_of;
+pub use statement::{DayUsage, UsageSource};
 pub(crate) use thresholds::{Crossing, Thresholds, reached};
 pub use thresholds::{EventData, ThresholdEvent};
+pub(crate) use tidegate_core::billing::Period;
 
+mod carrier;
 pub(crate) mod denials;
 mod directory;
 mod history;
 mod names;
+mod open_runs;
 mod profile;
 mod resolved;
 pub(crate) mod scores;
+mod statement;
 mod thresholds;
 
 /// An opaque caller ID of 32 hex digits. It is the same in all regions and reveals none of the caller's attributes.
@@ -135,6 +141,7 @@ pub(crate) struct DecidedRequest<'a, F> {
     /// False for reports and settlements, which are never denied.
     pub(crate) is_check: bool,
     pub(crate) now: MonoTime,
+    pub(crate) region: RegionNumber,
     /// Reads the cluster time. That takes a lock, so it is called only when needed.
     pub(crate) cluster: F,
 }

@@ -4,6 +4,7 @@
 //!
 //! The profiles of billed policies are *pinned* until they are written: they have their own memory budget, and are never
 //! evicted. Long before that is used up, the cache is *congested*, and the requests that bring new callers wait.
+//! Known callers' profiles are pinned in another budget, so the readings after midnight delay nobody.
 
 use std::{
     hash::{BuildHasher, Hash as _, Hasher},
@@ -20,7 +21,7 @@ use tidegate_core::{
     check::{Decision, LimitVerdict},
     ids::{Caller, Key, LimitId, StoreEpoch},
     node_tables::{FairTable, Standing},
-    policy::{Algorithm, Limit, PolicySet},
+    policy::{Algorithm, Limit, PolicySet, attribute},
     store::StoreShard,
     time::{Anchor, ClusterTime, Micros, MonoTime, Window},
 };
@@ -30,6 +31,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use super::{
     DecidedRequest, HistoryUpdate, Period, Profile, ProfileHistory, ResolvedCaller, Version,
     is_in_key, limit_of, name_key, names_of,
+    open_runs::{OpenRuns, Stamps, stamp_of},
 };
 
 /// How long the profile of a caller without usage outlives its last refresh.
@@ -70,6 +72,8 @@ pub(crate) struct NameCache {
     billed: ArcSwap<HashSet<LimitId>>,
     /// One permit per byte of [`MAX_PINNED_BYTES`].
     pin_budget: Arc<Semaphore>,
+    /// The same for callers that have had usage before.
+    known_pin_budget: Arc<Semaphore>,
     /// Wakes the requests that wait for the end of congestion.
     has_drained: Notify,
     /// Profiles recorded in this second for callers with no usage.
@@ -87,6 +91,9 @@ pub(crate) struct NameCache {
     pub(crate) postponed: Mutex<HashSet<LimitId>>,
     unsent: Mutex<Vec<HistoryUpdate>>,
     pub(crate) has_unsent: Notify,
+    /// Stored changes of terms that the region's other nodes have yet to hear of.
+    unannounced: Mutex<Vec<HistoryUpdate>>,
+    pub(crate) has_unannounced: Notify,
 }
 
 #[derive(Default)]
@@ -101,11 +108,13 @@ struct NameShard {
     misses: u64,
     /// Whether any profile has become unwritten since the last checkpoint.
     has_unsaved: bool,
+    stamps: Stamps,
 }
 
 struct CachedProfile {
     /// `None` unless it comes from a request with all its terms.
     last_request: Option<RequestSummary>,
+    runs: OpenRuns,
     /// When the last count of its caller expires.
     expires: ClusterTime,
     /// As in [`name_key`].
@@ -118,12 +127,23 @@ struct CachedProfile {
     is_saved: bool,
 }
 
+/// Describes the request behind an update of a history, if there is one.
+#[derive(Default)]
+struct Latest {
+    request: Option<RequestSummary>,
+    runs: OpenRuns,
+    /// Whether the caller had usage before, so that the store most likely has its labels.
+    is_known: bool,
+}
+
 #[derive(Clone, Copy)]
 struct RequestSummary {
     /// A hash of its labels, quotas, anchors and billing windows.
     content: u64,
     is_admitted: bool,
     fresh_until: MonoTime,
+    /// As in [`stamp_of`], if it has begun any runs.
+    stamp: Option<u32>,
 }
 
 fn is_billing_window(verdict: &LimitVerdict) -> bool {
@@ -156,7 +176,8 @@ fn hash_terms<'a>(
     hasher: &mut impl Hasher,
 ) {
     for limit in verdicts.clone().map(LimitVerdict::limit) {
-        (limit.id, limit.quota, limit.is_unlimited(), limit.ban).hash(hasher);
+        (limit.id, limit.quota, limit.enforcement as u8, limit.billed, limit.keeps_days, limit.ban)
+            .hash(hasher);
     }
     for anchor in verdicts.clone().filter_map(anchor_of) {
         anchor.hash(hasher);
@@ -192,9 +213,8 @@ fn labeled_windows<'a>(
     exported
         .filter(move |verdict| is_billing_window(verdict) || Some(length(verdict)) == longest)
         .map(|verdict| {
-            let LimitVerdict { anchor, window_id, .. } = *verdict;
             let (policy, index) = verdict.policy.without_credit(verdict.index);
-            (Period { limit: limit_of(verdict), anchor, window_id }, policy.limit(index).quota)
+            (Period::of(verdict), policy.limit(index).quota)
         })
 }
 
@@ -205,6 +225,7 @@ impl Default for NameCache {
             hashes: DefaultHashBuilder::default(),
             billed: ArcSwap::default(),
             pin_budget: Arc::new(Semaphore::new(MAX_PINNED_BYTES)),
+            known_pin_budget: Arc::new(Semaphore::new(MAX_PINNED_BYTES)),
             has_drained: Notify::new(),
             uncounted: AtomicU32::new(0),
             dropped: AtomicU64::new(0),
@@ -215,6 +236,8 @@ impl Default for NameCache {
             postponed: Mutex::default(),
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
+            unannounced: Mutex::default(),
+            has_unannounced: Notify::new(),
         }
     }
 }
@@ -304,20 +327,28 @@ impl NameCache {
 
         let longest =
             verdicts.clone().max_by_key(|one| window_of(one).nominal_length()).unwrap_or(first);
-        let is_outdated = |cached: &CachedProfile| {
-            if is_bare_report {
+        let read =
+            verdicts.clone().filter(|it| is_admitted && it.policy.takes_readings(it.limit()));
+        let is_outdated = |cached: &mut CachedProfile| {
+            let has_other_profile = if is_bare_report {
                 // Any profile names the caller, as long as it outlasts this usage.
-                return cached.expires
-                    < longest.window().kept_until(longest.window().end(longest.window_id));
-            }
-            // Only admitted requests label their windows, so an admission that follows a denial must also be written.
-            cached.last_request.is_none_or(|last| {
-                last.content != content
-                    || now >= last.fresh_until
-                    || is_admitted && !last.is_admitted
-            })
+                cached.expires
+                    < longest.window().kept_until(longest.window().end(longest.window_id))
+            } else {
+                // Only admitted requests label their windows, so an admission that follows a denial must also be written.
+                cached.last_request.is_none_or(|last| {
+                    last.content != content
+                        || now >= last.fresh_until
+                        || is_admitted && !last.is_admitted
+                })
+            };
+            has_other_profile || !cached.runs.extend(read.clone(), &request.cluster)
         };
-        if !self.is_write_due(longest, is_outdated) {
+        let stamp = || {
+            read.clone().next()?;
+            Some(stamp_of(&self.hashes, content, read.clone(), &request.cluster))
+        };
+        if !self.is_write_due(longest, is_outdated, stamp) {
             return;
         }
         // An attacker can invent denied callers at no cost.
@@ -340,14 +371,22 @@ impl NameCache {
             quotas: verdicts.clone().filter_map(custom_quota).collect(),
             anchors: verdicts.clone().filter_map(anchor_of).collect(),
         };
-        let windows = labeled_windows(verdicts).filter(|_| is_admitted && !is_bare_report);
-        let history = ProfileHistory::new(profile, windows, cluster + ttl);
-        let summary = RequestSummary { content, is_admitted, fresh_until: now + fresh };
-        self.insert(
-            name_key(&first.policy.id, caller),
-            history,
-            (!is_bare_report).then_some(summary),
-        );
+        // A report without a tier gets the default quotas, but does not change the caller's plan.
+        let lacks_tier = !request.is_check
+            && !first.policy.underlying().tiers.is_empty()
+            && attribute(subject.attributes, "tier").is_none()
+            && profile.tier().is_empty();
+        let tier = (!is_bare_report && !lacks_tier).then(|| profile.tier().to_owned());
+
+        let windows = labeled_windows(verdicts.clone()).filter(|_| is_admitted && !is_bare_report);
+        let mut history = ProfileHistory::new(profile, windows, cluster + ttl);
+        let runs =
+            OpenRuns::begin(&mut history, read.clone(), request.region, tier.as_deref(), cluster);
+        let summary =
+            RequestSummary { content, is_admitted, fresh_until: now + fresh, stamp: stamp() };
+        let is_known = !request.decision.degraded && longest.used > longest.cost;
+        let latest = Latest { request: (!is_bare_report).then_some(summary), runs, is_known };
+        self.insert(name_key(&first.policy.id, caller), history, latest);
     }
 
     /// Labels the period that was credited, which may have no requests yet. Any request takes precedence.
@@ -376,40 +415,89 @@ impl NameCache {
             [(period, quota)],
             window.kept_until(window.end(period.window_id)),
         );
-        self.insert(name_key(&caller.policy.id, caller.id), history, None);
+        self.insert(name_key(&caller.policy.id, caller.id), history, Latest::default());
     }
 
     /// Whether the store may lack a request's profile. `longest` is the verdict with the longest window.
     fn is_write_due(
         &self,
         longest: &LimitVerdict,
-        is_outdated: impl Fn(&CachedProfile) -> bool,
+        is_outdated: impl FnOnce(&mut CachedProfile) -> bool,
+        stamp: impl FnOnce() -> Option<u32>,
     ) -> bool {
         let caller = longest.caller;
         let shard = &mut *self.shard(caller).lock();
         let standing = if shard.is_pinned(caller) { Standing::Pinned } else { Standing::Returning };
-        match shard.by_caller.mark(&caller, standing).map(|cached| is_outdated(cached)) {
+        match shard.by_caller.mark(&caller, standing).map(is_outdated) {
             Some(is_outdated) => is_outdated,
             None if !shard.is_crowded() || !has_stored_name(longest) => true,
+            None if stamp().is_some_and(|stamp| shard.stamps.get(caller) != Some(stamp)) => true,
             // Most checks miss an overfull cache, and writing on every miss would increase store load by a third.
             None => shard.sample(),
         }
     }
 
+    /// What this node has cached of a caller's history.
+    pub(crate) fn cached(&self, caller: Caller) -> ProfileHistory {
+        let bytes =
+            self.shard(caller).lock().by_caller.get(&caller).map(|it| Arc::clone(&it.bytes));
+        bytes.and_then(|bytes| ProfileHistory::decode(&bytes)).unwrap_or_default()
+    }
+
     /// Takes over an unwritten history from a stopping node.
     pub(crate) fn adopt(&self, (key, bytes): HistoryUpdate) {
         if let Some(history) = ProfileHistory::decode(&bytes) {
-            self.insert(key, history, None);
+            self.insert(key, history, Latest::default());
         }
     }
 
-    fn insert(&self, key: Key, mut history: ProfileHistory, last_request: Option<RequestSummary>) {
+    /// Tells this node and its siblings about stored changes of terms.
+    pub(crate) fn announce(&self, changes: &[HistoryUpdate]) {
+        let has_news = |(key, bytes): &&HistoryUpdate| {
+            self.is_billed(key.limit)
+                && ProfileHistory::decode(bytes).is_some_and(|it| it.has_several_terms())
+        };
+        let news: Vec<_> = changes.iter().filter(has_news).cloned().collect();
+        if news.is_empty() {
+            return;
+        }
+
+        news.iter().for_each(|update| self.end_runs(update.clone()));
+        let mut unannounced = self.unannounced.lock();
+        unannounced.extend(news);
+        unannounced.truncate(MAX_UNSENT);
+        self.has_unannounced.notify_one();
+    }
+
+    pub(crate) fn take_unannounced(&self) -> Vec<HistoryUpdate> {
+        std::mem::take(&mut self.unannounced.lock())
+    }
+
+    /// Ends a caller's open runs, because other terms have applied since they began. If its next check here has the
+    /// earlier terms again, it must take a reading too.
+    pub(crate) fn end_runs(&self, (key, bytes): HistoryUpdate) {
         let mut shard = self.shard(key.caller).lock();
+        shard.stamps.remove(key.caller);
+        let has_runs =
+            shard.by_caller.get(&key.caller).is_some_and(|it| it.runs.memory_bytes() > 0);
+        drop(shard);
+
+        if let Some(history) = ProfileHistory::decode(&bytes).filter(|_| has_runs) {
+            self.insert(key, history, Latest { is_known: true, ..Latest::default() });
+        }
+    }
+
+    fn insert(&self, key: Key, mut history: ProfileHistory, latest: Latest) {
+        let mut shard = self.shard(key.caller).lock();
+        shard.stamps.remove(key.caller);
         if let Some(cached) = shard.by_caller.get(&key.caller) {
-            history.merge(ProfileHistory::decode(&cached.bytes).unwrap_or_default());
+            let mut earlier = ProfileHistory::decode(&cached.bytes).unwrap_or_default();
+            cached.runs.close(&mut earlier);
+            history.merge(earlier);
         }
         let mut cached = CachedProfile {
-            last_request,
+            last_request: latest.request,
+            runs: latest.runs,
             expires: history.expires(),
             number: key.limit,
             bytes: history.encode().into(),
@@ -418,7 +506,8 @@ impl NameCache {
         };
         if self.is_billed(key.limit) {
             let bytes = cached.memory_bytes() as u32;
-            cached.pin = Arc::clone(&self.pin_budget).try_acquire_many_owned(bytes).ok();
+            let budget = if latest.is_known { &self.known_pin_budget } else { &self.pin_budget };
+            cached.pin = Arc::clone(budget).try_acquire_many_owned(bytes).ok();
         }
         let dropped = shard.insert(key.caller, cached);
         drop(shard);
@@ -529,8 +618,8 @@ impl NameCache {
     /// Marks all profiles as unwritten, since the store may have lost them.
     pub(crate) fn write_all_again(&self) {
         for shard in &self.shards {
-            let NameShard { by_caller, unwritten, has_unsaved, .. } = &mut *shard.lock();
-            *has_unsaved = true;
+            let NameShard { by_caller, unwritten, has_unsaved, stamps, .. } = &mut *shard.lock();
+            (*has_unsaved, *stamps) = (true, Stamps::default());
             for (caller, cached) in by_caller.iter() {
                 unwritten.entry(cached.number).or_default().insert(*caller);
             }
@@ -551,13 +640,15 @@ impl NameCache {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.pinned_bytes() + self.shards.iter().map(|shard| shard.lock().bytes).sum::<usize>()
+        let unpinned = |shard: &NameShard| shard.bytes + shard.stamps.memory_bytes();
+        self.pinned_bytes() + MAX_PINNED_BYTES - self.known_pin_budget.available_permits()
+            + self.shards.iter().map(|shard| unpinned(&shard.lock())).sum::<usize>()
     }
 }
 
 impl CachedProfile {
     fn memory_bytes(&self) -> usize {
-        ENTRY_BYTES + self.bytes.len()
+        ENTRY_BYTES + self.bytes.len() + self.runs.memory_bytes()
     }
 
     /// Its part of [`NameShard::bytes`].
@@ -594,6 +685,10 @@ impl NameShard {
             let mut backlogs = self.unwritten.iter().filter(|(_, callers)| !callers.is_empty());
             // Making room could evict a billed profile that did not fit into the budget for pins.
             if bytes > MAX_SHARD_BYTES && backlogs.any(|(policy, _)| is_billed(*policy)) {
+                cached
+                    .last_request
+                    .and_then(|it| it.stamp)
+                    .inspect(|it| self.stamps.insert(caller, *it));
                 self.by_caller.remove(&caller);
             } else {
                 self.bytes = bytes;
@@ -639,7 +734,11 @@ impl NameShard {
             && let Some((caller, evicted)) = self.by_caller.evict(|_| 0)
         {
             self.bytes -= evicted.memory_bytes();
-            dropped += u64::from(self.unwritten.entry(evicted.number).or_default().remove(&caller));
+            if self.unwritten.entry(evicted.number).or_default().remove(&caller) {
+                dropped += 1;
+            } else if let Some(stamp) = evicted.last_request.and_then(|request| request.stamp) {
+                self.stamps.insert(caller, stamp);
+            }
         }
         dropped
     }
@@ -658,6 +757,7 @@ mod tests {
         for n in 0..10_000 {
             let cached = CachedProfile {
                 last_request: None,
+                runs: OpenRuns::default(),
                 expires: ClusterTime(1),
                 number: if n < 3 { paying } else { flooded },
                 bytes: vec![0_u8; 64].into(),
@@ -683,7 +783,7 @@ mod tests {
         let history =
             ProfileHistory::new(Profile { labels, ..Profile::default() }, [], ClusterTime(1));
         for n in callers {
-            names.insert(name_key(policy, Caller([n, 0])), history.clone(), None);
+            names.insert(name_key(policy, Caller([n, 0])), history.clone(), Latest::default());
         }
     }
 

@@ -55,6 +55,11 @@ impl Profile {
         matches!(self.version, Version::Import(_))
     }
 
+    /// The label `tier`, or an empty string.
+    pub(crate) fn tier(&self) -> &str {
+        self.labels.iter().find(|(name, _)| name == "tier").map_or("", |(_, tier)| tier)
+    }
+
     /// Replaces the caller's quota and anchor under one limit.
     pub(crate) fn set_terms(&mut self, limit: &Limit, quota: Option<u64>, anchor: Option<Anchor>) {
         self.quotas.retain(|(id, _)| *id != limit.id.0);

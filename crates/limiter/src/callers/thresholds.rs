@@ -66,6 +66,9 @@ pub struct EventData {
     pub quota: u64,
     /// When the window ends.
     pub window_end: UtcTime,
+    /// Whether the limit is in shadow mode, so that the caller is neither denied nor billed.
+    #[serde(rename = "shadow", skip_serializing_if = "std::ops::Not::not")]
+    pub is_shadow: bool,
 }
 
 fn as_caller_id<S: Serializer>(bytes: &[u8; 16], to: S) -> Result<S::Ok, S::Error> {
@@ -75,7 +78,14 @@ fn as_caller_id<S: Serializer>(bytes: &[u8; 16], to: S) -> Result<S::Ok, S::Erro
 impl ThresholdEvent {
     /// Decodes an event from the store's queue. Returns `None` if the format is not recognized.
     pub fn read(bytes: &[u8]) -> Option<Self> {
-        codec::decode(bytes)
+        codec::decode(bytes).or_else(|| codec::decode(&[bytes, &[0]].concat()))
+    }
+
+    /// Encodes it for the store's queue. Without the last field, an event is in the format of 0.6.
+    pub(crate) fn write(&self) -> Vec<u8> {
+        let mut bytes = codec::encode(self);
+        bytes.pop_if(|is_shadow| *is_shadow == 0);
+        bytes
     }
 }
 
@@ -138,9 +148,11 @@ impl Crossing {
     /// Each threshold that is reached, with the ID of its event.
     pub(crate) fn thresholds(&self, secret: Secret) -> impl Iterator<Item = (u32, Caller)> {
         let (Key { caller, limit }, window_id, capacity, reset_generation) = self.series();
+        // A trial's event must not stand in for the real one.
+        let kind = if self.policy.shadow { "trial event" } else { "event" };
         reached(self.limit(), self.used).iter().map(move |part| {
             let of = (caller, limit.0, window_id.0, capacity, reset_generation, part);
-            (*part, CallerHasher::new(&secret).part("event").part(&format!("{of:?}")).finish())
+            (*part, CallerHasher::new(&secret).part(kind).part(&format!("{of:?}")).finish())
         })
     }
 
@@ -156,6 +168,7 @@ impl Crossing {
             used: self.used,
             quota: limit.capacity(),
             window_end: self.window().end(self.window_id).into(),
+            is_shadow: self.policy.shadow,
         };
         ThresholdEvent { id: format!("evt_{}", CallerId(id)), timestamp: now.into(), data }
     }
@@ -183,7 +196,7 @@ impl Thresholds {
     /// The hash of a caller's highest threshold, and its slot; `None` below the first threshold.
     fn slot(&self, limit: &Limit, series: SeriesKey, used: u64) -> Option<(u64, &AtomicU64)> {
         let highest = reached(limit, used).last()?;
-        let hash = self.hashes.hash_one((series, highest));
+        let hash = self.hashes.hash_one((series, highest, limit.billed));
         let slots = self.raised.get_or_init(|| (0..RAISED_SLOTS).map(|_| 0.into()).collect());
         Some((hash, &slots[hash as usize % RAISED_SLOTS]))
     }

@@ -6,8 +6,8 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{
-        CallDescriptor, Charging, CheckSubject, Decision, DescriptorDecision, OverrideError,
-        Purpose, QuotaMode, Reservation,
+        CallDescriptor, Charging, CheckSubject, Decision, DescriptorDecision, LimitVerdict,
+        OverrideError, Purpose, QuotaMode, Receipt, Reservation,
     },
     engine::Settlement,
     ids::Secret,
@@ -15,6 +15,7 @@ use tidegate_core::{
     store::CheckId,
 };
 
+use crate::DayUsage;
 use crate::telemetry::TraceSpan;
 
 pub(crate) use driver::SiblingCall;
@@ -447,6 +448,21 @@ pub trait RateLimiter: Send + Sync + 'static {
     /// Encodes a [`Decision::reservation`] as the token for a [`SettleRequest`].
     fn reservation_token(&self, reservation: &Reservation) -> String;
 
+    /// Encodes a [`Decision::receipt`] as the token for [`redeem`](Self::redeem). Never show it to the caller.
+    fn receipt_token(&self, receipt: &Receipt) -> String;
+
+    /// Refunds a check, once, under those of its limits whose `free_statuses` include the status of its response.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::NotFound`] if the receipt is invalid, has expired, is from another region or has no such
+    /// limit. It is safe to retry after [`SettleError::StoreUnavailable`].
+    fn redeem(
+        &self,
+        receipt: &str,
+        status: u16,
+    ) -> impl Future<Output = Result<RefundOutcome, SettleError>> + Send;
+
     /// Charges usage that has already occurred, even if it exceeds the limits.
     ///
     /// # Errors
@@ -506,4 +522,16 @@ pub trait RateLimiter: Send + Sync + 'static {
         attributes: &Attributes<'_>,
         limits: &[RequestLimit],
     ) -> impl Future<Output = Result<Decision, UsageError>> + Send;
+
+    /// Splits a verdict from [`usage`](Self::usage) by day. Returns `None` unless its limit has `days`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`UsageError::StoreUnavailable`] during an outage.
+    fn days(
+        &self,
+        _usage: &LimitVerdict,
+    ) -> impl Future<Output = Result<Option<Vec<DayUsage>>, UsageError>> + Send {
+        async { Ok(None) }
+    }
 }

@@ -10,5 +10,6 @@ mod credential;
 pub mod grpc;
 pub mod http;
 mod openapi;
+pub(crate) mod receipt_log;
 #[cfg(feature = "webhooks")]
 pub mod webhook;

@@ -288,6 +288,9 @@ pub(crate) struct Export {
     /// The window to export.
     #[arg(long, default_value = "current", value_parser = ["current", "previous"])]
     pub(crate) window: String,
+    /// Split each caller's row by day or by tier. The parts add up to the row, and cannot be imported.
+    #[arg(long, value_parser = ["day", "tier"])]
+    pub(crate) by: Option<String>,
     /// Output format: JSON Lines or CSV. Default: csv if --out ends in .csv, otherwise json.
     #[arg(long, value_parser = ["json", "csv"])]
     pub(crate) format: Option<String>,

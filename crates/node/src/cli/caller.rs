@@ -178,7 +178,7 @@ fn print_caller(caller: &Value, local: Option<&Value>) {
         output::line(&format!(
             "  {name}{period}: {used} of {quota}{scope} used{regions}, resets in {reset}{notes}; quota source: {source}"
         ));
-        for note in missing_units(local) {
+        for note in missing_units(local).chain(items(&limit["days"]).iter().map(day_text)) {
             output::line(&format!("    {note}"));
         }
     }
@@ -186,6 +186,19 @@ fn print_caller(caller: &Value, local: Option<&Value>) {
         output::line(&format!("  {} did not respond, so usage may be higher", text_of(region)));
     }
     print_denials(&caller["denials"]);
+}
+
+/// `2027-03-17: 1200, with an overage of 200`
+fn day_text(day: &Value) -> String {
+    let name = day["day"].as_str().unwrap_or(match text_of(&day["source"]) {
+        "import" => "imported",
+        "before_upgrade" => "before the upgrade",
+        _ => "on unknown days",
+    });
+    match number(&day["overage"]) {
+        0 => format!("{name}: {}", day["used"]),
+        overage => format!("{name}: {}, with an overage of {overage}", day["used"]),
+    }
 }
 
 /// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.

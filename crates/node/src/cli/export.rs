@@ -12,15 +12,17 @@ use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
+use std::{io::IsTerminal as _, mem};
 use tempfile::NamedTempFile;
 use tidegate_limiter::{fleet::CallerQuota, internal::CallerId};
 use tidegate_system::files::directory_of;
+use tidegate_text::printable;
 use tokio::time::timeout;
 
 use super::{
     arguments::Export,
     exit::{CliError, Exit},
-    export_csv::{EXPORT_COLUMNS, escape, label_column, write_csv},
+    export_csv::{EXPORT_COLUMNS, PART_COLUMNS, escape, label_column, write_csv},
     output::Progress,
     print_error,
 };
@@ -52,6 +54,9 @@ struct ExportLine {
     incomplete: bool,
     reserved: BTreeMap<String, u64>,
     fingerprint: String,
+    overage: u64,
+    part_source: Option<String>,
+    day: Option<String>,
 }
 
 /// Writes the lines of an export, and counts them.
@@ -59,7 +64,11 @@ struct ExportWriter<W: Write> {
     to: BufWriter<W>,
     /// The label and region columns for CSV, or `None` for JSON.
     columns: Option<(Vec<String>, Vec<String>)>,
+    /// Whether control characters in labels must be escaped.
+    is_terminal: bool,
     callers: u64,
+    /// The ID and the window of the last line, which the next one repeats if it is a further part.
+    last_row: Option<(String, u64)>,
     nameless: u64,
     /// Rows that are not final.
     provisional: u64,
@@ -74,7 +83,7 @@ struct ExportWriter<W: Write> {
 }
 
 pub(crate) async fn export(args: &Export) -> Result<Exit, CliError> {
-    let Export { of, window, format, out, allow_missing, allow_evictions } = args;
+    let Export { of, window, by, format, out, allow_missing, allow_evictions } = args;
     let has_csv_name =
         out.as_ref().is_some_and(|file| file.extension().is_some_and(|end| end == "csv"));
     let is_csv = format.as_ref().map_or(has_csv_name, |format| format == "csv");
@@ -87,13 +96,16 @@ pub(crate) async fn export(args: &Export) -> Result<Exit, CliError> {
     let draft = draft.transpose()?;
 
     let gaps = format!("allow_missing={allow_missing}&allow_evictions={allow_evictions}");
-    let path = format!("/v1/export?window={window}&{gaps}{}", of.parameters());
+    let split = by.as_ref().map(|by| format!("&by={by}")).unwrap_or_default();
+    let path = format!("/v1/export?window={window}&{gaps}{split}{}", of.parameters());
     let (head, body) = of.node().open(&path, IDLE_TIMEOUT).await.map_err(with_hint)?.into_parts();
     let to: Box<dyn Write> = match &draft {
         Some(draft) => Box::new(draft.as_file()),
         None => Box::new(io::stdout()),
     };
-    let mut writer = ExportWriter::new(to, &head.headers, is_csv).map_err(CliError::broken)?;
+    let mut writer =
+        ExportWriter::new(to, &head.headers, is_csv, by.is_some()).map_err(CliError::broken)?;
+    writer.is_terminal = draft.is_none() && io::stdout().is_terminal();
     let failed =
         |reason| with_hint(CliError::broken(format_args!("the export is incomplete: {reason}")));
     writer.copy(body).await.map_err(failed)?;
@@ -120,7 +132,7 @@ fn with_hint(error: CliError) -> CliError {
 }
 
 impl<W: Write> ExportWriter<W> {
-    fn new(to: W, headers: &HeaderMap, is_csv: bool) -> csv::Result<Self> {
+    fn new(to: W, headers: &HeaderMap, is_csv: bool, is_split: bool) -> csv::Result<Self> {
         let list = |name| -> Vec<String> {
             let text = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
             text.split_terminator(',')
@@ -135,7 +147,8 @@ impl<W: Write> ExportWriter<W> {
         let columns = is_csv.then(|| (list("tidegate-show"), regions));
         if let Some((labels, regions)) = &columns {
             let used = regions.iter().map(|region| format!("used_{region}"));
-            let rest = EXPORT_COLUMNS.map(String::from);
+            let of_parts = PART_COLUMNS.into_iter().filter(|_| is_split);
+            let rest = EXPORT_COLUMNS.into_iter().chain(of_parts).map(String::from);
             write_csv(
                 &mut to,
                 labels
@@ -149,7 +162,9 @@ impl<W: Write> ExportWriter<W> {
         Ok(Self {
             to,
             columns,
+            is_terminal: false,
             callers: 0,
+            last_row: None,
             nameless: 0,
             provisional: 0,
             incomplete: 0,
@@ -187,17 +202,30 @@ impl<W: Write> ExportWriter<W> {
             bail!(error);
         }
         self.progress = line.id.parse::<CallerId>()?.export_progress();
-        (self.callers, self.nameless) =
-            (self.callers + 1, self.nameless + u64::from(line.labels.is_none()));
-        self.provisional += u64::from(!line.is_final);
-        self.incomplete += u64::from(line.incomplete);
+        let row = Some((line.id.clone(), line.window_id));
+        if mem::replace(&mut self.last_row, row) != self.last_row {
+            self.callers += 1;
+            self.nameless += u64::from(line.labels.is_none());
+            self.provisional += u64::from(!line.is_final);
+            self.incomplete += u64::from(line.incomplete);
+        }
         let missing = line.missing_regions.join(" ");
         self.missing.extend(line.missing_regions);
         let Some((labels, regions)) = &self.columns else {
+            if self.is_terminal {
+                return Ok(writeln!(self.to, "{}", printable(str::from_utf8(text)?.trim_end()))?);
+            }
             return Ok(self.to.write_all(text)?);
         };
         let mut values = line.labels.unwrap_or_default();
-        let names = labels.iter().map(|name| escape(&values.remove(name).unwrap_or_default()));
+        let names = labels.iter().map(|name| {
+            let value = escape(&values.remove(name).unwrap_or_default());
+            if self.is_terminal {
+                value.split('\n').map(printable).collect::<Vec<_>>().join("\\n")
+            } else {
+                value
+            }
+        });
         let parts = regions.iter().map(|region| line.regions.get(region).copied().unwrap_or(0));
         let used = [line.used].into_iter().chain(parts).map(|units| units.to_string());
         let quota = line.quota.map_or_else(String::new, |quota| match quota {
@@ -219,7 +247,10 @@ impl<W: Write> ExportWriter<W> {
             as_pairs(&line.reserved),
             line.fingerprint,
             line.incomplete.to_string(),
+            line.overage.to_string(),
         ];
+        let of_part = line.part_source.map(|source| [source, line.day.unwrap_or_default()]);
+        let rest = rest.into_iter().chain(of_part.into_iter().flatten());
         Ok(write_csv(&mut self.to, names.chain(used).chain(rest))?)
     }
 

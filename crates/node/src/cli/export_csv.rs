@@ -5,7 +5,7 @@ use std::io::Write;
 use csv::QuoteStyle;
 
 /// The columns that follow the usage in an exported CSV.
-pub(super) const EXPORT_COLUMNS: [&str; 14] = [
+pub(super) const EXPORT_COLUMNS: [&str; 15] = [
     "window_start",
     "window_end",
     "id",
@@ -20,7 +20,10 @@ pub(super) const EXPORT_COLUMNS: [&str; 14] = [
     "reserved",
     "fingerprint",
     "incomplete",
+    "overage",
 ];
+/// The further columns of an export whose rows are split.
+pub(super) const PART_COLUMNS: [&str; 2] = ["part_source", "day"];
 /// Marks a column as a label, although another column has its name.
 pub(super) const LABEL_PREFIX: &str = "label.";
 /// Besides the comma, a spreadsheet may begin a cell after any of these, even within quotes.
@@ -32,7 +35,7 @@ pub(super) fn label_column(name: &str) -> String {
     let is_taken = lower == "used"
         || lower.starts_with("used_")
         || lower.starts_with(LABEL_PREFIX)
-        || EXPORT_COLUMNS.contains(&&*lower);
+        || EXPORT_COLUMNS.iter().chain(&PART_COLUMNS).any(|column| *column == lower);
     if is_taken { format!("{LABEL_PREFIX}{name}") } else { name.into() }
 }
 

@@ -65,6 +65,15 @@ pub(super) async fn serve(
     #[cfg(feature = "webhooks")]
     let webhook = addresses.webhook.map(super::ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
+    if let Ok(address) = http.address()?.to_string().parse() {
+        let (receipts, stop) = (api::receipt_log::serve(address, Arc::clone(&api.limiter)), stop());
+        servers.spawn(async {
+            tokio::select! {
+                () = receipts => Ok(()),
+                () = stop => Ok(()),
+            }
+        });
+    }
     status.gate.open();
     servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
     #[cfg(feature = "envoy")]

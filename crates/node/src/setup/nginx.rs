@@ -16,6 +16,7 @@ pub(super) const UPSTREAM_FILE: &str = "conf.d/tidegate.conf";
 /// The file that sites included in 0.6 and earlier.
 const INLINE_FILE: &str = "tidegate-server.conf";
 pub(super) const TOKEN_FILE: &str = "tidegate-token.conf";
+const RECEIPTS_FILE: &str = "tidegate-receipts.conf";
 const FAILURE_FILE: &str = "tidegate-failure.conf";
 pub(super) const FAIL_CLOSED: &str = "set $tidegate_on_failure closed;";
 /// The files that are the same everywhere, unless the folder has its own.
@@ -49,6 +50,11 @@ pub(super) fn files(
     let failure =
         if fails_closed { FAIL_CLOSED } else { "# Requests pass while no node responds." };
     files.insert(FAILURE_FILE.into(), format!("{failure}\n").into());
+
+    files.extend(
+        port(node, "listen.http")
+            .map(|port| (RECEIPTS_FILE.into(), receipt_logs(nodes, port).into())),
+    );
 
     let own = folder.source(region, UPSTREAM_FILE.as_ref())?;
     if let Some(text) = own.values().next().map(|bytes| tidegate_text::decode(bytes)) {
@@ -116,6 +122,15 @@ fn inline_file(region: &str, fails_closed: bool, folder: &Folder) -> Result<File
 /// The port of a listener, if it has one.
 pub(super) fn port(node: &Table, setting: &str) -> Option<u16> {
     tables::get(node, setting)?.as_str()?.rsplit(':').next()?.parse().ok()
+}
+
+/// A receipt refunds once, so sending it to two nodes only guards against losing it.
+fn receipt_logs(nodes: &[Address], port: u16) -> String {
+    let line = |Address { host, .. }: &Address| {
+        format!("access_log syslog:server={host}:{port} tidegate_receipt if=$tidegate_is_free;\n")
+    };
+    let logs: String = nodes.iter().take(2).map(line).collect();
+    format!("# Refunds requests with a free status, over UDP.\n{logs}")
 }
 
 pub(super) fn upstream(nodes: &[Address], port: u16) -> String {

@@ -302,6 +302,8 @@ impl DomainSettings {
             notify: [].into(),
             billed: false,
             headers: true,
+            keeps_days: false,
+            free_statuses: [].into(),
             enforcement: Enforcement::Deny,
             id,
         };

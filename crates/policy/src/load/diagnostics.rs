@@ -31,6 +31,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("labels", r#"labels = ["customer"]"#),
     ("quota", "quota = 5000 in a limit, or quota = { hourly = 5000 } elsewhere"),
     ("window", r#"window = "1h""#),
+    ("free_statuses", r#"free_statuses = ["5xx", "429"]"#),
     ("notify", r#"notify = ["80%", "100%"]"#),
 ];
 

@@ -9,15 +9,19 @@ use tidegate_model::{
 
 use super::{
     diagnostics::{Errors, Invalid, invalid},
-    tables::{LimitTable, MAX_THRESHOLDS},
+    tables::{LimitTable, MAX_FREE_STATUSES, MAX_THRESHOLDS},
     values,
 };
 use crate::{
     Algorithm, AlgorithmKind, Consistency, Enforcement, Limit, MAX_WAIT, Policy, Scope,
-    algorithms::regional_only_reason, ban::MIN_BAN, identity::limit_id,
+    StatusPattern, algorithms::regional_only_reason, ban::MIN_BAN, identity::limit_id,
 };
 
 const NEEDS_WINDOW: &str = "is not supported for concurrency limits: remove it";
+const NEEDS_BILL: &str =
+    "only applies to billed limits: remove it, or give the policy `labels` and write billed = true";
+/// The days of two such windows fit into a caller's history.
+const MAX_WINDOW_WITH_DAYS: Micros = Micros::from_secs(31 * 86_400);
 
 impl LimitTable {
     /// `None` stands for a value whose error has been recorded. Only the checks that depend on it are skipped.
@@ -40,6 +44,12 @@ impl LimitTable {
         let ban = errors.check(self.ban(kind));
         let notify = self.notify(kind, errors);
         let billed = algorithm.and_then(|it| errors.check(self.billed(policy, it, window?)));
+        // A trial may have the settings that its limit will be billed with.
+        let is_sold = billed.zip(algorithm).zip(window).map(|((billed, algorithm), window)| {
+            billed || self.billed.is_none() && policy.is_trial_of_bill(algorithm, window)
+        });
+        let keeps_days = is_sold.and_then(|is_sold| errors.check(self.days(is_sold, window?)));
+        let free_statuses = self.free_statuses(is_sold, errors);
 
         let name = self.name.get_ref().as_str();
         let identity = [policy_id?, id?, algorithm?.as_str(), &window?.spec(), scope?.as_str()];
@@ -57,6 +67,8 @@ impl LimitTable {
             ban: ban?,
             notify,
             billed: billed?,
+            keeps_days: keeps_days?,
+            free_statuses,
             headers: self.headers.unwrap_or(true),
             enforcement: Enforcement::Deny,
             id: limit_id(identity, consistency?.is_strict()),
@@ -203,6 +215,33 @@ impl LimitTable {
         }
     }
 
+    fn days(&self, is_sold: bool, window: Window) -> Result<bool, Invalid> {
+        let Some(days) = self.days.as_ref().filter(|days| *days.get_ref()) else {
+            return Ok(false);
+        };
+        if !is_sold {
+            return Err(invalid(days, NEEDS_BILL));
+        }
+        if window.nominal_length() > MAX_WINDOW_WITH_DAYS {
+            return Err(invalid(
+                days,
+                "needs a window of at most a month: remove it, or add such a limit",
+            ));
+        }
+        Ok(true)
+    }
+
+    fn free_statuses(&self, is_sold: Option<bool>, errors: &mut Errors) -> Box<[StatusPattern]> {
+        let Some(list) = &self.free_statuses else { return Box::default() };
+        if is_sold == Some(false) && !list.get_ref().is_empty() {
+            errors.push(invalid(list, NEEDS_BILL));
+        }
+
+        let texts = errors.at_most(MAX_FREE_STATUSES, list.get_ref());
+        let statuses = texts.iter().filter_map(|text| errors.check(values::status(text)));
+        statuses.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// The distinct thresholds, in ascending order.
     fn notify(&self, kind: Option<AlgorithmKind>, errors: &mut Errors) -> Box<[u32]> {
         let Some(list) = &self.notify else { return Box::default() };
@@ -211,7 +250,7 @@ impl LimitTable {
         }
 
         let texts = errors.at_most(MAX_THRESHOLDS, list.get_ref());
-        let thresholds = texts.iter().filter_map(|text| errors.check(values::percent(text)));
+        let thresholds = texts.iter().filter_map(|text| errors.check(values::threshold(text)));
         thresholds.collect::<BTreeSet<_>>().into_iter().collect()
     }
 }

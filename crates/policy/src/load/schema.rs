@@ -49,7 +49,8 @@ syntax! {
     Name(_) { "type": "string", "pattern": "^[A-Za-z0-9._-]{1,64}$" }
     Attribute(_) { "type": "string", "minLength": 1, "maxLength": MAX_ATTRIBUTE_BYTES }
     Duration(_) { "type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$" }
-    Percentage(_) { "type": "string", "pattern": r"^(100(\.0{1,4})?|0?[0-9]{1,2}(\.[0-9]{1,4})?)%$" }
+    Percentage(_) { "type": "string", "pattern": r"^[0-9]{1,5}(\.[0-9]{1,4})?%$" }
+    Status(_) { "type": "string", "pattern": "^[345]([0-9]{2}|[xX]{2})$" }
     Timestamp(_) { "type": "string", "pattern": "^[0-9]{4}-[0-9]{2}-[0-9]{2}[Tt ][0-9:.]+([Zz]|[+-][0-9:]+)$" }
     Pattern(_) { "type": "string", "maxLength": MAX_GLOB_BYTES }
     Quota(_) { "type": "integer", "minimum": 1, "maximum": MAX_QUOTA }

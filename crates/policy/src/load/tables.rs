@@ -26,6 +26,7 @@ use crate::{MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS, MAX_POLICIES};
 pub(super) const MAX_TIERS: usize = 1_000;
 pub(super) const MAX_OVERRIDES: usize = 100_000;
 pub(super) const MAX_THRESHOLDS: usize = 8;
+pub(super) const MAX_FREE_STATUSES: usize = 16;
 
 pub(super) const MATCHER_SYNTAX: &str =
     r#"a pattern such as "/api/**", { in = ["GET", "HEAD"] } or { not = "OPTIONS" }"#;
@@ -217,8 +218,8 @@ pub(super) struct LimitTable {
     /// maximum of 16 per request. Not supported for `concurrency` limits.
     #[schemars(with = "schema::Duration", default)]
     pub(super) ban: Option<Text>,
-    /// The usage thresholds at which an event is sent to the node's `notify.url`, such as `["80%", "100%"]`. Not
-    /// supported for `concurrency` limits.
+    /// The usage thresholds at which an event is sent to the node's `notify.url`, such as `["80%", "100%"]`. They may
+    /// exceed 100%. Not supported for `concurrency` limits.
     #[schemars(with = "Vec<schema::Percentage>", default, length(max = MAX_THRESHOLDS))]
     pub(super) notify: Option<Spanned<Vec<Text>>>,
     /// Marks the usage as money, which only a credential and an explicit request can lower or discard. Requires `labels`
@@ -226,6 +227,14 @@ pub(super) struct LimitTable {
     /// Changing it keeps the usage.
     #[schemars(with = "bool", default)]
     pub(super) billed: Option<Spanned<bool>>,
+    /// Keeps each caller's usage by day, in the limit's time zone, for `tidegate export --by day` and `/v1/usage`. Requires
+    /// a billed window of at most a month. Changing it keeps the usage.
+    #[schemars(with = "bool", extend("default" = false), default)]
+    pub(super) days: Option<Spanned<bool>>,
+    /// The response statuses that cost nothing, such as `["5xx", "429"]`. Middleware and gateways refund such requests
+    /// under this limit, which must be billed. Other limits still count them.
+    #[schemars(with = "Vec<schema::Status>", default, length(max = MAX_FREE_STATUSES))]
+    pub(super) free_statuses: Option<Spanned<Vec<Text>>>,
     /// With `false`, the rate limit headers omit this limit, so that an attacker cannot see how many login attempts
     /// remain. A denial still has `Retry-After`.
     #[schemars(with = "bool", extend("default" = true), default)]

@@ -10,10 +10,10 @@ use super::{
     diagnostics::{Invalid, invalid},
 };
 use crate::{
-    Consistency, MAX_ATTRIBUTE_BYTES, MAX_QUOTA, OnStoreFailure, Scope,
+    Consistency, MAX_ATTRIBUTE_BYTES, MAX_QUOTA, OnStoreFailure, Scope, StatusPattern,
     error::QuotedText,
     suggest::unknown_value,
-    syntax::{check_name, parse_percent},
+    syntax::{check_name, parse_millionths, parse_percent},
 };
 
 pub(super) const SCOPES: [Scope; 2] = [Scope::Region, Scope::Global];
@@ -51,6 +51,20 @@ pub(super) fn quota(number: &Spanned<u64>) -> Result<u64, Invalid> {
 
 pub(super) fn percent(text: &Text) -> Result<u32, Invalid> {
     parse_percent(text.get_ref()).map_err(|error| invalid(text, error))
+}
+
+pub(super) fn threshold(text: &Text) -> Result<u32, Invalid> {
+    const MAX_THRESHOLD: u32 = 100_000_000;
+    let parsed = parse_millionths(text.get_ref()).filter(|it| (1..=MAX_THRESHOLD).contains(it));
+    let shown = QuotedText(text.get_ref());
+    let message =
+        || format!("{shown} is not a percentage from \"0.0001%\" to \"10000%\", such as \"80%\"");
+    parsed.ok_or_else(|| invalid(text, message()))
+}
+
+pub(super) fn status(text: &Text) -> Result<StatusPattern, Invalid> {
+    let shown = QuotedText(text.get_ref());
+    text.get_ref().parse().map_err(|error| invalid(text, format!("{shown} is {error}")))
 }
 
 pub(super) fn duration(text: &Text) -> Result<Micros, Invalid> {

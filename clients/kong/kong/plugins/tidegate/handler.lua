@@ -90,7 +90,7 @@ function Tidegate:access(conf)
         header_lines = header_lines .. "Tidegate-Check-Token: " .. conf.check_token .. "\r\n"
     end
 
-    local response, failure = nodes.authorize(conf, header_lines)
+    local response, failure = nodes.authorize(conf, header_lines .. "Tidegate-Wants-Receipt: 1\r\n")
     if not response then
         return handle_failure(conf, failure)
     end
@@ -116,6 +116,7 @@ function Tidegate:access(conf)
         forwarded[name] = headers[name:lower()]
     end
     kong.ctx.plugin.headers = forwarded
+    kong.ctx.plugin.receipt = headers["tidegate-receipt"]
 
     if reason == "unknown_key" then
         local challenge = { ["WWW-Authenticate"] = headers["www-authenticate"], ["X-Request-ID"] = request.id() }
@@ -133,6 +134,27 @@ end
 function Tidegate:header_filter()
     for name, value in pairs(kong.ctx.plugin.headers or {}) do
         kong.response.set_header(name, value)
+    end
+end
+
+local function refund(_, conf, receipt, status)
+    local err = nodes.redeem(conf, receipt, status)
+    if err and is_log_due("refund") then
+        kong.log.warn("a request with a free status is billed: ", err)
+    end
+end
+
+-- Refunds the check if its receipt, such as `5xx.429.80fd`, lists the response's status. This phase has no sockets.
+function Tidegate:log(conf)
+    local receipt, status = kong.ctx.plugin.receipt, tostring(ngx.status)
+    local function lists(text)
+        return ("." .. receipt):find("." .. text .. ".", 1, true)
+    end
+    if receipt and (lists(status) or lists(status:sub(1, 1) .. "xx")) then
+        local scheduled, err = ngx.timer.at(0, refund, conf, receipt, status)
+        if not scheduled and is_log_due("refund") then
+            kong.log.warn("a request with a free status is billed: ", err)
+        end
     end
 end
 

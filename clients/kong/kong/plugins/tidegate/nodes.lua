@@ -61,9 +61,10 @@ local function connect(node, timeout)
     end
 end
 
--- Returns the socket on which a request was sent. HEAD responses have no body to parse.
-local function send(node, conf, path, header_lines)
-    local request = { "HEAD ", path, " HTTP/1.1\r\nHost: ", node.host, "\r\n", header_lines, "\r\n" }
+-- Returns the socket on which a request was sent. Without a body it is a HEAD, whose response has none to parse.
+local function send(node, conf, path, header_lines, body)
+    local method = body and "POST " or "HEAD "
+    local request = { method, path, " HTTP/1.1\r\nHost: ", node.host, "\r\n", header_lines, "\r\n", body }
     for retries = 0, MAX_IDLE_CONNECTIONS do
         local socket, connect_err = connect(node, conf.connect_timeout)
         if not socket then
@@ -106,7 +107,7 @@ local function read_head(socket, timeout)
 end
 
 -- Reads the response, and releases the socket.
-local function receive(socket, timeout)
+local function receive(socket, timeout, has_body)
     local head, err = read_head(socket, timeout)
     local status = head and head:match("^HTTP/1%.[01] (%d%d%d)")
     if not status then
@@ -119,8 +120,10 @@ local function receive(socket, timeout)
         headers[name:lower()] = value
     end
 
+    local unread = has_body and (tonumber(headers["content-length"]) or 0) - #head:match("\r\n\r\n(.*)") or 0
+
     -- A client can provoke a response after which the node hangs up. The next check must not inherit that socket.
-    if headers["connection"] == "close" then
+    if headers["connection"] == "close" or unread > 0 and not socket:receive(unread) then
         socket:close()
     else
         socket:setkeepalive(KEEPALIVE_MS, MAX_IDLE_CONNECTIONS)
@@ -267,6 +270,29 @@ function M.authorize(conf, header_lines)
         end
     end
     return nil, failure
+end
+
+-- Sends a receipt to one node after another, since it refunds only once. Returns an error message, or nil.
+function M.redeem(conf, receipt, status)
+    local body = ('{"receipt":"%s","status":%s}'):format(receipt, status)
+    local token = conf.check_token and "Tidegate-Check-Token: " .. conf.check_token .. "\r\n" or ""
+    local header_lines = token .. "Content-Length: " .. #body .. "\r\n"
+
+    local failure = "all nodes are down"
+    for _, node in ipairs(list_nodes(conf)) do
+        if not node.down then
+            local response
+            local socket, err = send(node, conf, "/v1/refund", header_lines, body)
+            if socket then
+                response, err = receive(socket, conf.timeout, true)
+            end
+            if response and response.status < 500 then
+                return response.status ~= 200 and "status " .. response.status or nil
+            end
+            failure = err or "status " .. response.status
+        end
+    end
+    return failure
 end
 
 return M

@@ -6,12 +6,15 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
-from django.http import HttpRequest, HttpResponseBase
+from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.http import Http404, HttpRequest, HttpResponseBase
 
 from .._attributes import Key, request_attributes
 from .._calls import Limits
 from .._client import OnFailure, acheck_for_middleware
 from .._decision import Decision
+from .._errors import NotAllowedError
+from .._finish import promising_finish
 from .._passes import State, enter_pass, recall_pass
 from .._proxies import AddressError, address_error, asgi_peer
 from .._rate import require_setup
@@ -31,7 +34,8 @@ class Check(NamedTuple):
 
     def send(self, request: HttpRequest) -> Decision:
         client = current_settings().client
-        return client.check(self.attributes, self.cost, renew=True, **self._options(request))
+        with promising_finish():
+            return client.check(self.attributes, self.cost, renew=True, **self._options(request))
 
     async def asend(self, request: HttpRequest) -> Decision:
         client, options = current_settings().client, self._options(request)
@@ -110,7 +114,11 @@ def guard(
                 time.sleep(decision.delay)
             response = view(request, *args, **kwargs)
             return with_headers(response, decision)
+        except Exception as error:
+            decision.finish(_status_of(error))
+            raise
         finally:
+            decision.finish(getattr(response, "status_code", 200))
             leave()
             if not defer_release(request, response, decision):
                 decision.release()
@@ -136,12 +144,30 @@ def guard(
                 # A disconnect cannot stop a sync view. Queue a no-op on its thread to wait for it.
                 await sync_to_async(lambda: None)()
             raise
+        except Exception as error:
+            decision.finish(_status_of(error))
+            raise
         finally:
+            decision.finish(getattr(response, "status_code", 200))
             leave()
             if not defer_release(request, response, decision):
                 await decision.arelease()
 
     return async_view if _is_async(view) else sync_view
+
+
+def _status_of(error: Exception) -> int:
+    """Returns the status that Django gives an exception from a view."""
+    match error:
+        case Http404():
+            return 404
+        case PermissionDenied():
+            return 403
+        case BadRequest() | SuspiciousOperation():
+            return 400
+        case NotAllowedError():
+            return error.decision.status
+    return 500
 
 
 def _is_async(view: View) -> bool:

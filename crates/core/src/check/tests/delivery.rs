@@ -18,7 +18,10 @@ fn deliverable(limits: &str, cost: u64) -> u64 {
     };
 
     let max = find(Charging::All).max_deliverable();
-    assert_eq!(find(Charging::Delivered(u64::MAX)).planned[0].cost, max * cost);
+    assert_eq!(
+        find(Charging::Delivered { times: u64::MAX, status: 200 }).planned[0].cost,
+        max * cost
+    );
     max
 }
 

@@ -21,7 +21,7 @@ use crate::{
         Access, Entries, HoldId, Idempotency, IdempotencyRecord, OperationReply, StoreCommand,
         StoreShard,
     },
-    time::{Micros, MonoTime, StoreTime, WindowId},
+    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
 /// The minimum time allowed for siblings to write usage admitted during an outage, as a duration and in gossip
@@ -125,7 +125,9 @@ impl<L: LockFamily> Engine<L> {
     ) -> Decision {
         let CallTime { now, cluster, .. } = time;
         let each = || pending.planned.iter().zip(replies);
-        let verdicts = each().map(|(plan, op)| plan.verdict_from(op.passes, op, cluster));
+        let verdicts = each().map(|(plan, op)| {
+            plan.verdict_from(plan.allows(pending.purpose, admitted, op), op, cluster)
+        });
         let mut limits = self.with_other_regions(now, verdicts.collect());
         if pending.purpose == Purpose::Usage {
             self.escrow.add_allocations(now, pending, replies, &mut limits);
@@ -148,6 +150,7 @@ impl<L: LockFamily> Engine<L> {
             ban::begin(&self.node, &self.store_sync, cluster, (pending, replies), &mut limits);
         }
         if admitted {
+            self.withhold_positions(cluster, pending, &mut limits);
             return verdicts::decision(true, limits, None);
         }
         self.explain_estimates(pending, &mut limits);
@@ -158,6 +161,31 @@ impl<L: LockFamily> Engine<L> {
         };
         self.denials.remember(time, pending, replies, &decision);
         decision
+    }
+
+    /// Usage from an outage is written after the store's return. A reading before that would give it the wrong terms.
+    fn withhold_positions(
+        &self,
+        now: ClusterTime,
+        pending: &PendingCheck,
+        verdicts: &mut [LimitVerdict],
+    ) {
+        if !self.has_fallen_back.load(Ordering::Relaxed) {
+            return;
+        }
+        for (plan, verdict) in pending.planned.iter().zip(verdicts) {
+            if plan.limit().billed && self.has_unwritten(plan, now) {
+                verdict.position = None;
+            }
+        }
+    }
+
+    /// Whether this node has yet to write usage of a plan's window.
+    pub(crate) fn has_unwritten(&self, plan: &PlannedLimit, now: ClusterTime) -> bool {
+        let PlannedLimit { key, window_id, .. } = *plan;
+        self.node.spec_of(plan).is_some_and(|spec| {
+            self.node.with_shard(key, |shard| shard.unwritten.units(key, &spec, window_id, now) > 0)
+        })
     }
 
     /// For windows that the cache showed as spent, adds any usage the store has lost to its replies. Returns false if
@@ -337,8 +365,14 @@ impl<L: LockFamily> Engine<L> {
         }
         let cluster = self.node.cluster_time(now);
         let each = pending.planned.iter().zip(replies());
-        let verdicts =
-            each.map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
+        let verdicts = each.map(|(plan, op)| {
+            plan.verdict(
+                plan.allows(pending.purpose, first.response.admitted, op),
+                op.total(),
+                op.status,
+                cluster,
+            )
+        });
         let limits = self.with_other_regions(now, verdicts.collect());
         Decision { reservation, ..verdicts::decision(first.response.admitted, limits, None) }
     }

@@ -339,7 +339,13 @@ impl ImportPlan {
             if is_involved && (!is_complete || labels.is_some()) {
                 let query = self.writes.entry(region.to_owned()).or_default();
                 query.limit = limit.id.0;
-                query.writes.push(Write { record: target.record, imported, credits, labels });
+                query.writes.push(Write {
+                    record: target.record,
+                    imported,
+                    credits,
+                    labels,
+                    included: target.included,
+                });
             }
         }
         target.outcome(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join, stream};
 use tidegate_core::{
+    billing::{Readings, Terms},
     check::{MatchedLimit, Purpose},
     engine::{Credit, CreditError, ImportFailure, WindowUsage},
     ids::{RegionName, RegionNumber},
@@ -239,7 +240,7 @@ impl LimitStore<'_> {
         let records: Vec<_> = writes.iter().map(|write| write.record).collect();
         let profiles = self.profiles(&records).await?;
         let mut updates = Vec::new();
-        for (Write { record, labels, .. }, stored) in writes.iter().zip(profiles) {
+        for (Write { record, labels, included, .. }, stored) in writes.iter().zip(profiles) {
             let Some(labels) = labels.clone() else { continue };
             let mut profile =
                 Profile { version: Version::Import(now.0), labels, ..stored.unwrap_or_default() };
@@ -248,7 +249,11 @@ impl LimitStore<'_> {
             let window_id = WindowId(record.window_id);
             let period = Period { limit: self.limit.id, anchor: record.anchor, window_id };
             let quota = record.quota.unwrap_or(self.limit.quota);
-            let history = ProfileHistory::new(profile, [(period, quota)], expires);
+            let terms = Terms { tier: profile.tier().into(), included: *included };
+            let mut history = ProfileHistory::new(profile, [(period, quota)], expires);
+            if self.policy.takes_readings(self.limit) {
+                history.readings.insert(period, Readings::of_import(now.0 / 1_000, terms));
+            }
             updates.push((name_key(&self.policy.id, record.caller()), history.encode().into()));
         }
 

@@ -61,6 +61,10 @@ pub struct ImportRow {
     pub limit: Option<String>,
     /// The caller's quota, without credits.
     pub quota: Option<CallerQuota>,
+    /// As exported. The imported usage keeps it, whatever the caller's plan is now.
+    pub overage: Option<u64>,
+    /// Present in the rows of an export with `by`, which cannot be imported.
+    pub part_source: Option<String>,
     /// The sum of `credits`, which is only verified.
     pub credit: Option<u64>,
     /// The units of each credit, as exported.
@@ -171,6 +175,8 @@ pub(super) enum RowError {
     UnlistedWithoutDate,
     #[error("its key belongs to another customer: correct the row")]
     OtherCustomer,
+    #[error("it is only a part of a caller's usage: export again without --by")]
+    Part,
     #[error("column `{name}` appears twice: keep one")]
     RepeatedColumn { name: String },
     #[error(
@@ -228,6 +234,8 @@ pub(super) struct RowCredit<'a> {
 /// A valid row.
 #[derive(Debug)]
 pub(super) struct Target<'a> {
+    /// As in [`Write::included`](crate::fleet::peers::messages::Write::included).
+    pub(super) included: Option<u64>,
     pub(super) row: &'a ImportRow,
     pub(super) record: CallerWindow,
     /// As in [`ImportOutcome::Valid`].
@@ -308,6 +316,9 @@ pub(super) struct Resolver<'a> {
 
 impl Resolver<'_> {
     pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
+        if row.part_source.is_some() {
+            return Err(RowError::Part);
+        }
         let names = self.column_names();
         let mut cells = Vec::new();
         for (heading, value) in row.attributes.iter().flatten() {
@@ -370,7 +381,15 @@ impl Resolver<'_> {
             Some(CallerQuota::Unlimited) => None,
             None => self.policy_quota(&attributes),
         };
+        let credit = row.credits.values().copied().fold(0, u64::saturating_add);
+        let by_policy = self.policy.included_units(self.limit, quota, &attributes);
+        let included = match row.overage {
+            Some(0) => by_policy.filter(|units| row.used <= units.saturating_add(credit)),
+            Some(overage) => Some(row.used.saturating_sub(overage.saturating_add(credit))),
+            None => by_policy,
+        };
         Ok(Target {
+            included,
             row,
             record: CallerWindow {
                 caller: caller.to_bytes(),

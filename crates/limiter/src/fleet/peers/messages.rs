@@ -194,6 +194,8 @@ pub(crate) struct Write {
     /// The number and the units of each credit to grant.
     pub(crate) credits: Vec<(u32, u64)>,
     pub(crate) labels: Option<Vec<(String, String)>>,
+    /// The usage beyond which imported units are overage, if any are.
+    pub(crate) included: Option<u64>,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -202,6 +204,8 @@ pub(crate) enum ProfileQuery {
     Merge(Batch),
     /// The unwritten profiles of a stopping node in the same region.
     Adopt(Batch),
+    /// Histories in which a node of the same region has stored a change of terms.
+    ChangedTerms(Batch),
     /// Requests the profiles of a slice that do not match the sender's digest.
     Diff { policy: u64, slice: u8, digest: BTreeMap<u64, u64> },
 }

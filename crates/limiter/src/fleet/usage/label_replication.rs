@@ -77,6 +77,9 @@ impl Fleet {
                     limiter.callers().names.adopt(update);
                 }
             }
+            ProfileQuery::ChangedTerms(batch) => {
+                unpack(batch).for_each(|update| limiter.callers().names.end_runs(update));
+            }
             ProfileQuery::Diff { policy, slice, digest: remote } => {
                 let mut batch = self.read_profiles(*policy, *slice).await?;
                 let local = digest(&batch);
@@ -87,13 +90,25 @@ impl Fleet {
         Ok(Batch::new())
     }
 
-    /// Pushes changes to the other regions. Never returns.
+    /// Pushes changes to the other regions, and changes of terms to this region's nodes. Never returns.
     pub(crate) async fn push_profiles(&self) {
         let names = &self.limiter().callers().names;
-        loop {
-            names.has_unsent.notified().await;
-            self.push(names.take_unsent()).await;
-        }
+        let to_regions = async {
+            loop {
+                names.has_unsent.notified().await;
+                self.push(names.take_unsent()).await;
+            }
+        };
+        let to_siblings = async {
+            loop {
+                names.has_unannounced.notified().await;
+                for batch in pack(names.take_unannounced()) {
+                    let query = RegionQuery::Profiles(ProfileQuery::ChangedTerms(batch));
+                    self.ask_siblings::<Batch>(&query, PUSH_TIMEOUT).await;
+                }
+            }
+        };
+        tokio::join!(to_regions, to_siblings);
     }
 
     /// Pulls profiles that are missing from the local store, one slice at a time. Never returns.

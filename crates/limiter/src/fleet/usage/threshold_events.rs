@@ -24,7 +24,6 @@ use tracing::warn;
 use crate::{
     background::write_failures::WriteFailures,
     callers::{Crossing, Profile, name_key, reached},
-    codec,
     fleet::{
         Fleet,
         peers::messages::{RegionQuery, UsageQuery},
@@ -312,7 +311,7 @@ impl Fleet {
             let window = crossing.window();
             let remember = window.kept_until(window.end(crossing.window_id)).since(now);
             for threshold in crossing.thresholds(self.limiter().hash_key()) {
-                let bytes = codec::encode(&crossing.event(threshold, now));
+                let bytes = crossing.event(threshold, now).write();
                 events.push(NewEvent { id: threshold.1, remember, bytes });
             }
         }

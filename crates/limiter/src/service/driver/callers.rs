@@ -62,7 +62,15 @@ impl Limiter {
         }
 
         let cluster = || self.0.engine.cluster_time(now);
-        self.0.callers.observe(&DecidedRequest { decision, subjects, is_check, now, cluster });
+        let region = self.0.region;
+        self.0.callers.observe(&DecidedRequest {
+            decision,
+            subjects,
+            is_check,
+            now,
+            region,
+            cluster,
+        });
     }
 
     /// Applies back pressure to new callers of billed limits: while too many labels are unwritten, their responses wait

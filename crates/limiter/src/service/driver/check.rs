@@ -177,6 +177,7 @@ impl Limiter {
         let Ok(Outcome { decision, .. }) = result else { return };
         inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
         self.record_callers(decision, subjects, true, ended);
+        self.add_receipt(request, decision, ended);
 
         // A block is the same under both versions of the policies.
         let is_blocked = !decision.allowed && decision.limits.is_empty();

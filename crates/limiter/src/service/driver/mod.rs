@@ -12,11 +12,11 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{
-        Charging, CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError, Purpose,
-        QuotaMode, Reservation, ReservationTerms, WaitQueue,
+        Charging, CheckOptions, CheckSubject, Decision, DescriptorDecision, LimitVerdict,
+        OverrideError, Purpose, QuotaMode, Receipt, Reservation, ReservationTerms, WaitQueue,
     },
     engine::{Engine, EngineStatus, Settlement},
-    ids::Secret,
+    ids::{RegionNumber, Secret},
     policy::{Attributes, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
     store_guard::{CallTerms, Deadline, Flow, KnownCallers},
@@ -36,7 +36,7 @@ use super::{
     UsageError, bounds::RESERVE_MILLIS, turnstile::Turnstile,
 };
 use crate::{
-    callers::CallerTables,
+    callers::{CallerTables, DayUsage},
     telemetry::{Metrics, TraceSpan},
 };
 
@@ -56,10 +56,12 @@ mod callers;
 mod canary;
 mod check;
 mod coalesce;
+mod days;
 mod descriptors;
 mod first_attempt;
 mod key_budget;
 mod late;
+mod receipts;
 mod redis_call;
 mod reset;
 mod retry;
@@ -94,6 +96,7 @@ pub struct Limiter(Arc<LimiterInner>);
 
 struct LimiterInner {
     engine: Arc<Engine<Mutexes>>,
+    region: RegionNumber,
     store: Arc<Store>,
     failure_log: ThrottledLog,
     unknown_tiers: LogThrottle,
@@ -151,6 +154,7 @@ impl Limiter {
         let known_caller_sets =
             if matches!(*store, Store::Redis(_)) { KNOWN_CALLER_SETS } else { 1 };
         Self(Arc::new(LimiterInner {
+            region: engine.region_number(),
             engine,
             store,
             failure_log: ThrottledLog::default(),
@@ -339,7 +343,7 @@ impl Limiter {
             ttl: clock::span(ttl.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
             charge_on_expiry: request.charge_on_expiry,
         });
-        let is_delivery = matches!(request.charging, Charging::Delivered(_));
+        let is_delivery = matches!(request.charging, Charging::Delivered { .. });
         let key_ttl = if is_delivery { retry::DELIVERY_KEY_TTL } else { self.0.idempotency_ttl };
         let idempotency_key = request.idempotency_key.map(|key| (key, key_ttl));
         CheckOptions {
@@ -459,6 +463,21 @@ impl RateLimiter for Limiter {
 
     fn reservation_token(&self, reservation: &Reservation) -> String {
         reservation.to_token(&self.0.signing_keys.load()[0])
+    }
+
+    fn receipt_token(&self, receipt: &Receipt) -> String {
+        receipt.to_token(&self.0.signing_keys.load()[0])
+    }
+
+    async fn redeem(&self, receipt: &str, status: u16) -> Result<RefundOutcome, SettleError> {
+        self.redeem_receipt(receipt, status).await
+    }
+
+    async fn days(&self, usage: &LimitVerdict) -> Result<Option<Vec<DayUsage>>, UsageError> {
+        self.read_days(usage).await.map_err(|failure| UsageError::StoreUnavailable {
+            store: self.0.store.kind(),
+            reason: failure.kind.summary(),
+        })
     }
 
     async fn report(&self, request: ReportRequest<'_>) -> Result<Settlement, SettleError> {

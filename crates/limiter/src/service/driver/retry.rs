@@ -31,7 +31,7 @@ pub(super) const DELIVERY_KEY_TTL: Micros = Micros::from_secs(15 * 60);
 
 /// Whether a command is a delivery whose key was shortened for lack of memory. It must wait instead.
 pub(super) fn is_unprotected(charging: Charging, command: &StoreCommand) -> bool {
-    matches!(charging, Charging::Delivered(_))
+    matches!(charging, Charging::Delivered { .. })
         && command.idempotency.is_some_and(|key| key.ttl < DELIVERY_KEY_TTL)
 }
 

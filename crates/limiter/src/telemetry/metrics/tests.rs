@@ -26,6 +26,8 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             notify: [].into(),
             billed: false,
             headers: true,
+            keeps_days: false,
+            free_statuses: [].into(),
             enforcement: Enforcement::Deny,
             id: LimitId::of(&[name, "hourly"]),
         };

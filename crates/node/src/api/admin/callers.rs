@@ -20,7 +20,7 @@ use tidegate_limiter::{
     fleet::{
         AcceptedChanges, CallerUse, Export, ExportOptions, ExportRow, ExportWindow, Fleet,
         FleetStatus, FreedMemory, LimitChoice, MAX_TOP, QueryError, RegionChange, RegionsReport,
-        SearchResult, TopCallers,
+        SearchResult, SplitBy, TopCallers,
     },
     internal::{CallerId, RankBy},
 };
@@ -61,6 +61,9 @@ struct ExportQuery {
     #[serde(default)]
     #[param(inline)]
     window: ExportWindow,
+    /// Splits each caller's row into parts that add up to it. They cannot be imported.
+    #[param(inline)]
+    by: Option<SplitBy>,
     /// Exports even if a region does not respond, or a node holds unwritten usage.
     #[serde(default)]
     allow_missing: bool,
@@ -301,9 +304,9 @@ async fn export(
     Extension(actor): Extension<Actor>,
     query: Result<Query<ExportQuery>, QueryRejection>,
 ) -> Result<Response, HttpProblem> {
-    let ExportQuery { policy, limit, window, allow_missing, allow_evictions } = read(query)?;
+    let ExportQuery { policy, limit, window, by, allow_missing, allow_evictions } = read(query)?;
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
-    let options = ExportOptions { window, allow_missing, allow_evictions };
+    let options = ExportOptions { window, by, allow_missing, allow_evictions };
     let export = fleet.export(choice, options).await.map_err(|error| problem(&error))?;
     actor.record(&AuditEvent {
         policy: Some(export.policy_name()),

@@ -153,17 +153,7 @@ pub(super) struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
-    /// The limits to change. Fails rather than guess the caller or its billing window.
-    pub(super) async fn targets(
-        &self,
-        selector: Selector<'a>,
-    ) -> Result<Vec<Target<'a>>, HttpProblem> {
-        let targets = self.limits(selector).await?;
-        targets.iter().try_for_each(require_one_period)?;
-        Ok(targets)
-    }
-
-    /// Like [`targets`](Self::targets), but the billing window may be unknown.
+    /// The limits to change. Fails rather than guess the caller. Their billing windows may be unknown.
     pub(super) async fn limits(
         &self,
         selector: Selector<'a>,

@@ -276,7 +276,11 @@ impl UsageResponse<'_> {
             callers.iter().filter(|caller| !caller.policy.limits.is_empty()).take(MAX_CALLERS)
         {
             self.warn_about_assumptions(caller);
-            reads.push(fleet.usage_of(caller));
+            reads.push(async {
+                let mut usage = fleet.usage_of(caller).await?;
+                fleet.add_days(caller, &mut usage).await;
+                Ok(usage)
+            });
         }
         self.callers = try_join_all(reads).await.map_err(|error| problem(&error))?;
         self.callers.sort_by(|left, right| left.policy.cmp(&right.policy));

@@ -30,7 +30,7 @@ use super::{
 /// Check a request.
 ///
 /// The request is charged if every limit allows it. The response has [rate-limit headers](http-behaviour.md#headers).
-/// With `Prefer: return=minimal`, an allowed request gets no body unless it has a `delay_ms` or a `reservation`.
+/// With `Prefer: return=minimal`, an allowed request gets no body unless it has a `delay_ms`, a `reservation` or a `receipt`.
 #[utoipa::path(
     post, path = "/v1/check", operation_id = "check", tag = "checks", security((), ("gateway" = [])),
     params(IdempotencyKey),
@@ -191,9 +191,10 @@ impl<L: RateLimiter> Api<L> {
         let attributes = row.added_to(request.attributes);
         let decision =
             self.limiter.check(request.resolved_to(&attributes)).await.map_err(to_problem)?;
-        // The concurrency slot token and the shaper delay are only available in the body.
+        // The tokens and the shaper delay are only available in the body.
         let needs_body = || {
             decision.reservation.is_some()
+                || decision.receipt.is_some()
                 || decision.limits.iter().any(|verdict| verdict.delay.is_some())
         };
         let body = match length {

@@ -45,7 +45,8 @@ struct Delivery {
 /// billed window. A blocked caller is charged nothing. `Idempotency-Key` is required.
 #[utoipa::path(
     post, path = "/v1/deliver", operation_id = "deliver", tag = "checks",
-    params(("count" = u64, Query, minimum = 1, maximum = 1000000000, description = "How often the check failed open."), IdempotencyKey),
+    params(("count" = u64, Query, minimum = 1, maximum = 1000000000, description = "How often the check failed open."),
+        ("status" = Option<u16>, Query, description = "The status of those responses. Limits under which it is free are not charged."), IdempotencyKey),
     request_body = Check,
     responses(
         (status = 200, description = "The delivery is done.", body = Delivery),
@@ -56,7 +57,12 @@ pub(super) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
-    let count = request.uri().query().and_then(|query| query.strip_prefix("count=")?.parse().ok());
+    let query = request.uri().query().unwrap_or_default();
+    let (query, status) = query.split_once("&status=").unwrap_or((query, "200"));
+    let status: u16 = status
+        .parse()
+        .map_err(|_| HttpProblem::field("status", "expected an HTTP status, such as 502"))?;
+    let count = query.strip_prefix("count=").and_then(|count| count.parse().ok());
     let count = count.filter(|count: &u64| (1..=MAX_DELIVERED_CHECKS).contains(count));
     let count = count.ok_or_else(|| {
         let message = format!(
@@ -75,7 +81,7 @@ pub(super) async fn post<L: RateLimiter>(
         .costs(&costs)
         .limits(&body.limits)
         .idempotency_key(&*key)
-        .charging(Charging::Delivered(count));
+        .charging(Charging::Delivered { times: count, status });
     let row = api.as_first_attempt(api.customer_of_usage(&sent)?, check, Purpose::Charge).await;
     let attributes = row.added_to(&sent);
     let check = check.resolved_to(&attributes);
@@ -89,7 +95,7 @@ pub(super) async fn post<L: RateLimiter>(
     for _ in 0..MAX_TRIES {
         let decision = api
             .limiter
-            .check(check.charging(Charging::Delivered(count)))
+            .check(check.charging(Charging::Delivered { times: count, status }))
             .await
             .map_err(to_problem)?;
         let accepted = if decision.allowed { count } else { fitting(&decision, count) };

@@ -149,7 +149,7 @@ pub(crate) fn estimated_bytes(decision: &Decision) -> usize {
     TOP_BYTES + LIMIT_BYTES * decision.limits.len()
 }
 
-/// Appends the response to a check, with the token that releases its concurrency slots if it took any.
+/// Appends the response to a check, with any token that releases its concurrency slots, and any receipt.
 pub(crate) fn write_check(
     buffer: &mut Vec<u8>,
     decision: &Decision,
@@ -161,6 +161,11 @@ pub(crate) fn write_check(
         // Replaces the closing brace.
         buffer.pop();
         JsonWriter(buffer).raw(r#","reservation":"#).text(Some(&limiter.reservation_token(slots)));
+        buffer.push(b'}');
+    }
+    if let Some(receipt) = &decision.receipt {
+        buffer.pop();
+        JsonWriter(buffer).raw(r#","receipt":"#).text(Some(&limiter.receipt_token(receipt)));
         buffer.push(b'}');
     }
 }

@@ -82,6 +82,17 @@ pub(super) struct CancelBody {
     reservation: String,
 }
 
+/// The body that refunds a check whose request has ended with a free status.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = ReceiptRefund)]
+pub(super) struct ReceiptBody {
+    /// The receipt that the check returned.
+    receipt: String,
+    /// The status of the response.
+    status: u16,
+}
+
 /// The result of refunding a check.
 #[derive(Serialize, ToSchema)]
 #[schema(as = CheckRefundResponse)]
@@ -239,14 +250,30 @@ pub(crate) async fn refund<L: RateLimiter>(
     let limits_access = api.require_any_token(request.headers(), None).map(drop);
     let trace = api.trace(request.headers());
     let (key, body) = key_and_body(request).await?;
-    if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
-    {
+    let fields = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+    if fields.get("receipt").is_some() {
+        let ReceiptBody { receipt, status } = json::parse_body(&body)?;
+        let refund = api.limiter.redeem(&receipt, status);
+        let RefundOutcome { charged, degraded } = match traced(trace, SPAN, refund).await {
+            Err(problem) if problem.status == StatusCode::NOT_FOUND => {
+                let detail = "this receipt is invalid, is from another region, has expired, or has no limit under which \
+                              this status is free";
+                return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
+            }
+            result => result?,
+        };
+        return Ok(response::json(
+            StatusCode::OK,
+            &ChargedBody { settled: true, charged, degraded },
+        ));
+    }
+    if fields.get("reservation").is_some() {
         let CancelBody { reservation } = json::parse_body(&body)?;
         let request = SettleRequest::new(&reservation).actual(0);
         return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
     }
 
-    // A reservation proves its own charge. Attributes prove nothing, so they need a token.
+    // A receipt or a reservation proves its own charge. Attributes prove nothing, so they need a token.
     let actor = access?;
     let (body, [window_id]) = json::check_with(&body, [&WINDOW_ID])?;
     let CheckBody { pairs, cost, costs, limits, .. } = body.if_allowed(|| limits_access)?;

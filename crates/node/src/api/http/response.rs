@@ -79,6 +79,10 @@ pub(super) struct CheckResponse<'a> {
     /// `concurrency` slot: send it to `/v1/refund` when the request ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reservation: Option<Option<&'a str>>,
+    /// Refunds the check if its request ends with a [free status](http-behaviour.md#free-statuses). Present only under a
+    /// limit that has any. Never show it to the caller.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    receipt: Option<&'a str>,
 }
 
 /// The limit in shadow mode that would have denied the request.
@@ -158,6 +162,7 @@ impl<'a> CheckResponse<'a> {
             charged: None,
             costs: &[],
             reservation: None,
+            receipt: None,
         }
     }
 

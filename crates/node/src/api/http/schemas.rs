@@ -16,7 +16,7 @@ use utoipa::{
 
 use super::{
     json::{LimitObject, UnitCosts},
-    reserve::{CancelBody, ChargedBody},
+    reserve::{CancelBody, ChargedBody, ReceiptBody},
     response::CheckResponse,
 };
 
@@ -117,6 +117,7 @@ pub(super) struct CheckRefund {
 #[serde(untagged)]
 pub(super) enum Refund {
     Reservation(CancelBody),
+    Receipt(ReceiptBody),
     Check(CheckRefund),
 }
 

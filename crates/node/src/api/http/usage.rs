@@ -10,10 +10,10 @@ use axum::{
 use serde::Serialize;
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason, RegionalUsage},
-    policy::{API_KEY, Attributes, Policy, RequestLimit},
+    policy::{API_KEY, Attributes, MAX_QUOTA, Policy, RequestLimit},
     time::Micros,
 };
-use tidegate_limiter::{RateLimiter, UsageError};
+use tidegate_limiter::{DayUsage, RateLimiter, UsageError};
 use tidegate_listener::{
     body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
@@ -31,6 +31,8 @@ use super::{
     schemas::{Algorithm, AttributeQuery, Check, Consistency, Scope},
 };
 use crate::api::credential::counted_key;
+
+const INCLUDE_DAYS: (&str, &str) = ("include", "days");
 
 /// A caller's usage under each matching policy.
 #[derive(Debug, Serialize, ToSchema)]
@@ -102,11 +104,23 @@ struct LimitUsage<'a> {
     scope: &'static str,
     #[schema(value_type = Option<Consistency>, required)]
     consistency: Option<&'static str>,
+    /// Whether this limit would allow a check that costs 1.
+    allowed: bool,
+    /// If it would not, the time until it would. Null if waiting does not help.
+    #[schema(required)]
+    retry_after_ms: Option<u64>,
     used: u64,
     remaining: u64,
     /// Present, and true, only if the caller's tier may exceed the quota. `remaining` then counts the included units.
     #[serde(skip_serializing_if = "Option::is_none")]
     overage: Option<bool>,
+    /// Present, and true, only for a billed limit that merely counts this caller. `quota` and `remaining` are then as large
+    /// as a count can be.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unlimited: Option<bool>,
+    /// The window's usage by day, oldest first. Present only with `include=days`, for a limit with `days`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    days: Option<Vec<DayUsage>>,
     /// The part of `quota` that credits have added. Present only if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     credit: Option<u64>,
@@ -153,7 +167,7 @@ struct RegionUsage {
 /// Charges nothing. Returns 503 if the store is unavailable.
 #[utoipa::path(
     get, path = "/v1/usage", operation_id = "usage", tag = "usage",
-    params(AttributeQuery),
+    params(AttributeQuery, ("include" = Option<String>, Query, description = "With `days`, each limit that keeps days has them.")),
     responses((status = 200, description = "The usage under each matching policy.", body = Usage, example = json!({
         "region": "eu", "policies": [{"policy": "plan", "key": {"api_key": "k"}, "limits": [{"name": "monthly",
         "quota": 1000, "window_ms": 2678400000_u64, "window_id": 683, "algorithm": "fixed-window", "scope": "global",
@@ -170,7 +184,9 @@ pub(crate) async fn get<L: RateLimiter>(
     if query.cost.is_some() {
         return Err(HttpProblem::field("cost", "not allowed in a usage query"));
     }
-    respond(&api, &borrowed(&query.attributes), &[]).await
+    let mut attributes = borrowed(&query.attributes).to_vec();
+    let has_days = attributes.extract_if(.., |pair| *pair == INCLUDE_DAYS).count() > 0;
+    respond(&api, &attributes, &[], has_days).await
 }
 
 /// Read usage, including request limits.
@@ -178,6 +194,7 @@ pub(crate) async fn get<L: RateLimiter>(
 /// Takes the body of a check, and charges nothing. Each request limit has its own entry in `policies`.
 #[utoipa::path(
     post, path = "/v1/usage", operation_id = "usageWithLimits", tag = "usage", security((), ("gateway" = [])),
+    params(("include" = Option<String>, Query, description = "With `days`, each limit that keeps days has them.")),
     request_body = Check,
     responses((status = 200, description = "The usage under each matching policy.", body = Usage)),
 )]
@@ -186,15 +203,18 @@ pub(crate) async fn post<L: RateLimiter>(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let access = api.authenticate(&request.headers().into());
+    let query = query::attributes(request.uri().query().unwrap_or_default());
+    let has_days = query.is_ok_and(|query| borrowed(&query.attributes).contains(&INCLUDE_DAYS));
     let body = body::read(request.into_body(), MAX_BODY_BYTES).await?;
     let check = json::check(&body)?.if_allowed(|| access)?;
-    respond(&api, &borrowed(&check.pairs), &check.limits).await
+    respond(&api, &borrowed(&check.pairs), &check.limits, has_days).await
 }
 
 async fn respond<L: RateLimiter>(
     api: &Api<L>,
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
+    has_days: bool,
 ) -> Result<Response, HttpProblem> {
     let counted = match api.customers.by() {
         None if api.gateway.reads_authorization() => counted_key(&*api.limiter, attributes).await,
@@ -212,16 +232,31 @@ async fn respond<L: RateLimiter>(
         .policies()
         .denies_unknown_key(&attributes)
         .then_some(Reason::UnknownKey.as_str());
-    let decision = match api.limiter.usage(&attributes, limits).await {
+    let mut decision = match api.limiter.usage(&attributes, limits).await {
         // A billed policy has no caller for such a key.
         Err(UsageError::Plan(_)) if reason.is_some() => Decision::unlimited(),
         result => result.map_err(to_problem)?,
     };
-    let usage = Usage {
+    // An unlimited caller is still billed. Each policy's limits must stay together.
+    for verdict in
+        decision.hidden.extract_if(.., |it| it.limit().billed && it.limit().is_unlimited())
+    {
+        let is_sibling =
+            |it: &LimitVerdict| ptr::eq(it.policy.underlying(), verdict.policy.underlying());
+        let at =
+            decision.limits.iter().rposition(is_sibling).map_or(decision.limits.len(), |at| at + 1);
+        decision.limits.insert(at, verdict);
+    }
+
+    let mut usage = Usage {
         directory: row.shown(),
         reason,
         ..Usage::new(api.region.as_str(), &decision, &attributes)
     };
+    let entries = usage.policies.iter_mut().flat_map(|policy| &mut policy.limits);
+    for (entry, verdict) in entries.zip(&decision.limits).filter(|_| has_days) {
+        entry.days = api.limiter.days(verdict).await.map_err(to_problem)?;
+    }
     Ok(response::json(StatusCode::OK, &usage))
 }
 
@@ -237,17 +272,26 @@ fn policy_usage<'a>(
 
 fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
     let limit = verdict.limit();
+    let (quota, remaining) = match ban {
+        _ if limit.is_unlimited() => (MAX_QUOTA, MAX_QUOTA - verdict.used),
+        Some(_) => (limit.quota, 0),
+        None => (limit.quota, verdict.remaining),
+    };
     LimitUsage {
         name: &limit.name,
-        quota: limit.quota,
+        quota,
         unit: limit.unit.as_deref(),
         window_ms: verdict.window_length().as_millis(),
         window_id: verdict.public_window_id(),
         algorithm: limit.algorithm.as_str(),
         scope: limit.scope.as_str(),
         consistency: encode::consistency(limit),
+        allowed: verdict.allowed && ban.is_none(),
+        retry_after_ms: ban.max(verdict.retry_after).map(Micros::as_millis_ceil),
         used: verdict.used,
-        remaining: if ban.is_some() { 0 } else { verdict.remaining },
+        remaining,
+        unlimited: limit.is_unlimited().then_some(true),
+        days: None,
         overage: limit.allows_overage().then_some(true),
         credit: Some(verdict.policy.credit()).filter(|units| *units > 0),
         banned_for_ms: ban.map(Micros::as_millis_ceil),

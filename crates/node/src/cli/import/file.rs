@@ -182,6 +182,7 @@ impl ImportFile {
             "fingerprint" => row.fingerprint = Some(value.into()),
             "window_id" => row.window_id = Some(parse_units(name, value)?),
             "credit" => row.credit = Some(parse_units(name, value)?),
+            "overage" => row.overage = Some(parse_units(name, value)?),
             "credits" => row.credits = parse_pairs(name, value)?,
             "reserved" => row.reserved = parse_pairs(name, value)?,
             "missing_regions" => self.missing_regions.extend(value.split(' ').map(String::from)),

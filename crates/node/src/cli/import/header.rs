@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, bail};
 
-use crate::cli::export_csv::{EXPORT_COLUMNS, LABEL_PREFIX};
+use crate::cli::export_csv::{EXPORT_COLUMNS, LABEL_PREFIX, PART_COLUMNS};
 
 /// The [`EXPORT_COLUMNS`] that an export of 0.4 lacks.
 const ADDED_IN_0_5: [&str; 2] = ["credit", "credits"];
 /// The one that an export of 0.5 or 0.6 lacks.
-const ADDED_IN_0_7: &str = "incomplete";
+const ADDED_IN_0_7: [&str; 2] = ["incomplete", "overage"];
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Column {
@@ -31,9 +31,13 @@ impl Header {
         )?;
         let is_export = lower.iter().any(|name| name == "window_start");
 
+        if is_export && lower[used..].iter().any(|name| name == PART_COLUMNS[0]) {
+            bail!("its rows are only parts of callers' usage: export again without --by");
+        }
+
         // Before 0.6, an export's labels had no prefix, and could have any name. They precede `used`.
         let after = lower[used + 1..].iter().skip_while(|name| name.starts_with("used_"));
-        let of_0_5 = EXPORT_COLUMNS.iter().filter(|name| **name != ADDED_IN_0_7);
+        let of_0_5 = EXPORT_COLUMNS.iter().filter(|name| !ADDED_IN_0_7.contains(name));
         let of_0_4 = of_0_5.clone().filter(|name| !ADDED_IN_0_5.contains(name));
         let is_as_exported =
             after.clone().eq(&EXPORT_COLUMNS) || after.clone().eq(of_0_5) || after.eq(of_0_4);
@@ -89,7 +93,7 @@ mod tests {
 
     #[test]
     fn labels_of_older_exports_may_have_any_name() {
-        let of_0_5 = EXPORT_COLUMNS.join(",").replace(",incomplete", "");
+        let of_0_5 = EXPORT_COLUMNS.join(",").replace(",incomplete,overage", "");
         for rest in [of_0_5.replace("credit,credits,", ""), of_0_5] {
             let labels = ["credit", "used_by", "incomplete"];
             let found = columns(&format!("{},used,used_eu,{rest}", labels.join(","))).unwrap();

@@ -244,21 +244,19 @@ fn a_half_written_file_removes_nothing_and_cuts_no_number() {
 
 #[test]
 fn a_lost_column_is_held_back_until_it_is_accepted() {
-    for heading in ["tier", "customer"] {
+    for heading in ["tier", "quota.monthly"] {
         let directory = loaded(&many_rows(20));
         let (before, renamed) =
             (row(&directory, "k1"), many_rows(20).replacen(heading, "other", 1));
         read(&directory, Extent::All, &renamed).unwrap();
         assert_eq!((row(&directory, "k1"), directory.held()), (before, 20));
-        assert!(directory.outline().unwrap().adds(heading));
+        let outline = directory.outline();
 
         begin_under(POLICIES, &directory, Extent::All, &renamed)
             .unwrap()
             .commit(true, 0, |_| ())
             .unwrap();
-        assert!(
-            !row(&directory, "k1").contains(heading) && !directory.outline().unwrap().adds(heading)
-        );
+        assert!(!row(&directory, "k1").contains(heading) && directory.outline() != outline);
         assert_eq!(directory.held(), 0);
     }
 }

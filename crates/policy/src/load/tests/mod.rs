@@ -85,6 +85,8 @@ fn parses_the_policies_example() {
         notify: [].into(),
         billed: false,
         headers: true,
+        keeps_days: false,
+        free_statuses: [].into(),
         enforcement: Enforcement::Deny,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"])
             .in_policy("public-api"),

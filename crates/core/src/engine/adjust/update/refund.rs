@@ -83,17 +83,11 @@ impl<L: LockFamily> Engine<L> {
     ///
     /// The first epoch that a node sees counts as intact, so that a brand-new store accepts every refund.
     fn shortfall(&self, now: MonoTime, plan: &PlannedLimit) -> Shortfall {
-        let PlannedLimit { key, window_id, .. } = *plan;
-        let cluster = self.node.cluster_time(now);
-        let has_unwritten = self.node.spec_of(plan).is_some_and(|spec| {
-            self.node
-                .with_shard(key, |shard| shard.unwritten.units(key, &spec, window_id, cluster) > 0)
-        });
-        if has_unwritten {
+        if self.has_unwritten(plan, self.node.cluster_time(now)) {
             return Shortfall::Forbidden;
         }
 
-        let shard = self.node.store_shard_of(key.caller);
+        let shard = self.node.store_shard_of(plan.key.caller);
         let intact = self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard));
         Shortfall::UnlessLostSince(intact.unwrap_or_default())
     }

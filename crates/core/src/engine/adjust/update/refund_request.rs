@@ -5,15 +5,15 @@ use alloc::vec::Vec;
 use super::{UpdateError, UpdateStep};
 use crate::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, MatchedLimit, PlanError, Reason,
-        plan::PlannedLimit,
+        CheckLimits, CheckOptions, CheckSubject, FreeCharge, LimitCharge, MatchedLimit, PlanError,
+        Reason, Receipt, plan::PlannedLimit,
     },
     engine::Engine,
     ids::{CallerHasher, RequestIdHasher, Secret, StoreEpoch},
     lock::LockFamily,
     policy::PolicySet,
     store::{Amounts, Idempotency},
-    time::MonoTime,
+    time::{Micros, MonoTime},
 };
 
 impl<L: LockFamily> Engine<L> {
@@ -108,6 +108,45 @@ impl<L: LockFamily> Engine<L> {
             plan.window_id = plan.window().id_at(cluster);
         }
         self.begin_refund(now, planned, None)
+    }
+
+    /// Starts the refund of those charges of a receipt that are free for `status`. `key_ttl` is how long the store keeps
+    /// the idempotency keys of checks.
+    ///
+    /// The refund ends with [`UpdateError::Expired`] if the receipt has, or no limit would refund anything.
+    pub fn redeem(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        receipt: &Receipt,
+        status: u16,
+        key_ttl: Micros,
+    ) -> UpdateStep {
+        let free =
+            receipt.charges.iter().filter(|it| it.statuses.iter().any(|it| it.matches(status)));
+        let mut planned: Vec<_> = free
+            .filter_map(|FreeCharge { charge, .. }| {
+                let LimitCharge { key, window_id, cost, quota, capacity, .. } = *charge;
+                let (policy, index) = policies.find(key.limit, quota, Some(capacity))?;
+                let (policy, index) = policy.as_reserved(index, quota, capacity);
+                Some(PlannedLimit {
+                    window_id,
+                    ..PlannedLimit::new(&policy, index, key.caller, false, cost)
+                })
+            })
+            .collect();
+        let cluster = self.node.cluster_time(now);
+        planned.retain(|plan| plan.window_id.next() >= plan.window().id_at(cluster));
+        if planned.is_empty() || cluster.since(receipt.issued) >= Receipt::LIFETIME {
+            return UpdateStep::Done(Err(UpdateError::Expired));
+        }
+
+        // The store must remember it for as long as any copy is valid, with a margin for the nodes' clocks.
+        let copies = if receipt.is_repeatable { key_ttl } else { Micros::ZERO };
+        let ttl = Receipt::LIFETIME + copies + Micros::from_secs(60);
+        let id =
+            RequestIdHasher::for_settlement(receipt.id, 0, receipt.charges[0].charge.key.caller);
+        self.begin_refund(now, planned, Some(Idempotency::new(id, ttl)))
     }
 
     /// Queues a refund of the limits that the store has charged in `epoch`, after their client was denied.

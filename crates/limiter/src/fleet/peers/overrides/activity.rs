@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use tidegate_core::{
     ids::Caller,
-    policy::{API_KEY, PolicySet, likely_attribute},
+    policy::{PolicySet, likely_attribute},
 };
 
 use crate::fleet::{
@@ -68,7 +68,7 @@ impl Activity {
         // Before the first check, the policies are the best guess.
         if known.is_empty() {
             known = configured_attributes(policies);
-            known.push(API_KEY);
+            known.extend(policies.directory_attributes());
         }
         let advice = match likely_attribute(name, &known) {
             _ if policies.policies.iter().any(|policy| policy.has_path_parameter(name)) => {

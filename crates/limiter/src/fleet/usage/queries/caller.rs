@@ -19,7 +19,7 @@ use tidegate_store::catalog::MAX_RANKED;
 
 use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
-    callers::{CallerId, Period, Profile, ProfileHistory, RankBy, name_key},
+    callers::{CallerId, DayUsage, Period, Profile, ProfileHistory, RankBy, name_key},
     fleet::{
         DenialHistory, Fleet, LimitChoice, QueryError,
         peers::{error::RegionError, messages::RegionQuery},
@@ -83,6 +83,10 @@ pub struct CallerLimit {
     pub regions: BTreeMap<String, RegionShare>,
     /// The window that was read, as in exports.
     pub window_id: u64,
+    /// The window's usage by day, as far as the responding region knows it. Only `/v1/callers/usage` has it, and only
+    /// for a limit with `days`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub days: Option<Vec<DayUsage>>,
 }
 
 /// One region's part of a caller's usage.
@@ -427,6 +431,7 @@ fn merge_limit(
             .map(|(_, one)| one.reset_after_ms)
             .fold(newest.reset_after_ms, u64::max),
         window_id: newest.window_id,
+        days: None,
         regions,
     })
 }

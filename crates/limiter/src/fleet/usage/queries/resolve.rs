@@ -156,6 +156,25 @@ impl Fleet {
         Ok(usage)
     }
 
+    /// Adds the days to a result of [`usage_of`](Self::usage_of), as far as the local store responds.
+    pub async fn add_days(&self, caller: &ResolvedCaller<'_>, usage: &mut CallerUse) {
+        for entry in &mut usage.limits {
+            let mut limits = caller.policy.limits.iter();
+            let Some(limit) = limits.find(|it| *it.name == *entry.limit && it.keeps_days) else {
+                continue;
+            };
+            let window = limit.window.with_public_id(entry.window_id);
+            let matched = MatchedLimit {
+                policy: Arc::new(caller.policy.only(limit, caller.quota(limit))),
+                caller: limit.key(caller.id, window.and_then(|(window, _)| window.anchor())).caller,
+                cost: 1,
+            };
+            if let Ok([verdict]) = self.limiter().peek(&[matched]).await.as_deref() {
+                entry.days = self.limiter().read_days(verdict).await.ok().flatten();
+            }
+        }
+    }
+
     async fn usage_in_selected_periods(
         &self,
         caller: &ResolvedCaller<'_>,

@@ -67,6 +67,7 @@ const PREFIX: &str = "/v1/authorize";
         ("X-API-Key" = Option<String>, Header, nullable = false, description = "The attribute `api_key`."),
         ("X-User-ID" = Option<String>, Header, nullable = false, description = "The attribute `user`."),
         ("X-Tenant-ID" = Option<String>, Header, nullable = false, description = "The attribute `tenant`."),
+        ("Tidegate-Wants-Receipt" = Option<String>, Header, nullable = false, description = "Asks for any [receipt](http-behaviour.md#free-statuses), in `Tidegate-Receipt`."),
         ("X-Original-URI" = Option<String>, Header, nullable = false, description = "The attribute `route`."),
     ),
     responses(
@@ -140,6 +141,12 @@ pub(super) async fn handle<L: RateLimiter>(
     let trace = api.trace(&request.headers);
     let decision = decide(api, headers, original, attempt, None, trace.as_ref()).await?;
     let mut response = respond(api, &decision, &request.headers, is_grpc);
+    // A gateway that does not know receipts might show this header to its visitor.
+    if let Some(receipt) = &decision.receipt
+        && request.headers.values("tidegate-wants-receipt").next().is_some()
+    {
+        response.headers.field("tidegate-receipt").text(&api.limiter.receipt_token(receipt));
+    }
     if request.method == "HEAD" {
         denial::repeat_body_in_header(&mut response);
     }

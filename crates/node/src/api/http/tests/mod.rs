@@ -91,6 +91,14 @@ impl FakeLimiter {
 }
 
 impl RateLimiter for FakeLimiter {
+    fn receipt_token(&self, _: &tidegate_limiter::Receipt) -> String {
+        unreachable!("it issues no receipts")
+    }
+
+    async fn redeem(&self, _: &str, _: u16) -> Result<RefundOutcome, SettleError> {
+        Err(SettleError::NotFound)
+    }
+
     async fn check(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
         if request.idempotency_key == Some("another's") {
             return Err(CheckError::IdempotencyMismatch);
@@ -218,6 +226,8 @@ fn limit(name: &str, quota: u64, window: Micros, scope: Scope) -> Limit {
         notify: [].into(),
         billed: false,
         headers: true,
+        keeps_days: false,
+        free_statuses: [].into(),
         enforcement: Enforcement::Deny,
         id: LimitId::of(&[name]),
     }

@@ -7,7 +7,9 @@ use std::{
 
 use hashbrown::HashMap;
 use tidegate_core::{
-    finality::Span,
+    billing::{Stream, StreamCounts},
+    check::Receipt,
+    finality::{GRACE, Span},
     ids::{Caller, RegionName, RegionNumber},
     policy::{Algorithm, BilledCount, Scope},
     store::Counts,
@@ -16,15 +18,14 @@ use tidegate_store::catalog::SliceRange;
 
 use super::{
     CallerQuota, ExportJob, ExportRow, id_fingerprint,
-    region::{SliceCount, SliceEntry, SliceResponse},
+    region::{SliceEntry, SliceResponse},
 };
 use crate::callers::{CallerId, Period, ProfileHistory};
 
 /// The combined data of all regions for one record's window.
 #[derive(Default)]
 struct MergedRecord {
-    /// By region, epoch and whether the caller was unlimited.
-    counts: BTreeMap<(u32, u32, bool), Counts>,
+    counts: BTreeMap<Stream, StreamCounts>,
     /// As in [`ExportRow::credits`].
     credits: BTreeMap<String, u64>,
     /// By region.
@@ -57,8 +58,10 @@ impl ExportJob {
         let names = self.region_names();
         let counts =
             responses.iter().flat_map(|(_, one)| &one.entries).flat_map(|entry| &entry.counts);
-        let unknown: BTreeSet<_> =
-            counts.map(|count| count.region).filter(|one| !names.contains_key(one)).collect();
+        let unknown: BTreeSet<_> = counts
+            .map(|(stream, _)| stream.region.0)
+            .filter(|one| !names.contains_key(one))
+            .collect();
         let reason = "it has usage, but is unknown to this node: set `cluster.regions`";
         unknown
             .into_iter()
@@ -84,11 +87,11 @@ impl ExportJob {
         let mut records: BTreeMap<_, MergedRecord> = BTreeMap::new();
         for (name, response) in responses {
             let prefix = if self.limit.scope == Scope::Region { name + "/" } else { String::new() };
-            for SliceEntry { caller, is_unlimited, counts, credits, reserved } in response.entries {
+            for SliceEntry { caller, counts, credits, reserved } in response.entries {
                 let record = records.entry(caller).or_default();
-                for SliceCount { region, epoch, used, refunded } in counts {
-                    let known = record.counts.entry((region, epoch, is_unlimited)).or_default();
-                    *known = known.max(Counts { used, refunded: refunded.min(used) });
+                for (stream, totals) in counts {
+                    let known = record.counts.entry(stream).or_default();
+                    *known = known.max(totals);
                 }
                 for (number, units) in credits.into_iter().filter(|_| has_credits) {
                     let known = record.credits.entry(format!("{prefix}{number:08x}")).or_default();
@@ -130,10 +133,9 @@ impl ExportJob {
         for (stored, MergedRecord { counts, credits, reserved }) in records {
             let epochs = epochs_of(&counts);
             let mut regions = BTreeMap::<_, u64>::new();
-            for ((region, ..), counts) in counts.into_iter().filter(|(_, counts)| counts.net() > 0)
-            {
-                let used = regions.entry(name_of(region)).or_default();
-                *used = used.saturating_add(counts.net());
+            for (stream, totals) in counts.iter().filter(|(_, totals)| totals.counts.net() > 0) {
+                let used = regions.entry(name_of(stream.region.0)).or_default();
+                *used = used.saturating_add(totals.counts.net());
             }
             let held =
                 reserved.iter().filter(|(_, units)| **units > 0).filter_map(|(region, units)| {
@@ -158,7 +160,17 @@ impl ExportJob {
             }
             let profile = profile.or_else(|| history?.name(&self.policy));
 
-            rows.push_back(ExportRow {
+            let credit = credits.values().copied().fold(0, u64::saturating_add);
+            let unknown = ProfileHistory::default();
+            let parts = history.unwrap_or(&unknown).split(
+                (&self.policy, &self.limit),
+                period,
+                &counts,
+                credit,
+            );
+            let has_valid_receipts = !self.limit.free_statuses.is_empty()
+                && self.began < span.until + Receipt::LIFETIME + GRACE;
+            let row = ExportRow {
                 id: CallerId(caller),
                 labels: profile.map(|profile| profile.shown_by(&self.policy)),
                 used: regions.values().copied().fold(0, u64::saturating_add),
@@ -171,32 +183,39 @@ impl ExportJob {
                 policy: Arc::clone(&policy_id),
                 limit: Arc::clone(&limit_id),
                 quota: quota.map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
-                credit: credits.values().copied().fold(0, u64::saturating_add),
+                credit,
                 credits,
                 is_final: self.finality.is_final(stored, span)
                     && self.missing.is_empty()
                     && reserved.is_empty()
+                    && !has_valid_receipts
                     && self.orphans.is_empty()
                     && !self.is_split,
                 is_incomplete,
                 fingerprint: fingerprint.clone(),
                 count_id: count_id.clone(),
                 epochs,
-            });
+                overage: parts.iter().map(|part| part.overage).fold(0, u64::saturating_add),
+                part: None,
+            };
+            match self.split_by {
+                Some(by) => rows.extend(by.split(row, &parts, |region| name_of(region.0))),
+                None => rows.push_back(row),
+            }
         }
         rows
     }
 }
 
 /// Builds [`ExportRow::epochs`] from [`MergedRecord::counts`].
-fn epochs_of(counts: &BTreeMap<(u32, u32, bool), Counts>) -> BTreeMap<String, [u64; 2]> {
+fn epochs_of(counts: &BTreeMap<Stream, StreamCounts>) -> BTreeMap<String, [u64; 2]> {
     /// With more, a row could be too long to import.
     const MAX_EPOCHS: usize = 512;
 
     let mut sums = BTreeMap::<_, Counts>::new();
-    for (&(region, epoch, _), counts) in counts {
-        let sum = sums.entry((region, epoch)).or_default();
-        *sum = sum.plus(*counts);
+    for (stream, totals) in counts {
+        let sum = sums.entry((stream.region.0, stream.epoch.0)).or_default();
+        *sum = sum.plus(totals.counts);
     }
     sums.retain(|_, sum| sum.net() > 0);
     if sums.len() > MAX_EPOCHS {

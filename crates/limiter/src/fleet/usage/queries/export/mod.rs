@@ -36,10 +36,12 @@ use crate::fleet::{
     },
 };
 
+pub use parts::{RowPart, SplitBy};
 pub(crate) use row::id_fingerprint;
 pub use row::{CallerQuota, ExportRow};
 
 mod merge;
+mod parts;
 mod region;
 mod row;
 
@@ -60,6 +62,8 @@ const MAX_ROWS: usize = 256;
 pub struct ExportOptions {
     /// The window to export.
     pub window: ExportWindow,
+    /// Splits each row.
+    pub by: Option<SplitBy>,
     /// Skips failed regions and nodes.
     pub allow_missing: bool,
     /// Goes on even if some of the window's usage is known or likely to be lost.
@@ -81,6 +85,7 @@ struct ExportJob {
     policy: Arc<Policy>,
     limit: Limit,
     window: ExportWindow,
+    split_by: Option<SplitBy>,
     began: ClusterTime,
     /// The regions that are queried, and those that have failed before.
     regions: Vec<String>,
@@ -135,7 +140,7 @@ pub(crate) fn unexportable_reason(
         "a concurrency limit stores only what is in use now: export a fixed window of the policy"
             .into()
     } else if versions.clone().any(|version| version.shadow) {
-        "a limit in shadow mode stops counting at its quota: to count without denying, give a tier `overage`, or make it \"unlimited\"".into()
+        "a limit in shadow mode is a trial, not a bill: to bill without denying, give a tier `overage`, or make it \"unlimited\"".into()
     } else if limits.any(|other| other.is_version_of(limit) && other.id != limit.id) {
         "a canary changes how this limit counts, so some callers have other counts: abort it first"
             .into()
@@ -159,6 +164,7 @@ impl Fleet {
         let policies = self.limiter().policies();
         let (policy, limit) = choice.resolve(&policies)?;
         unexportable_reason(&policies, policy, limit)
+            .or_else(|| options.by?.obstacle(policy, limit).map(Into::into))
             .map_or(Ok(()), |reason| Err(QueryError::Unsupported(reason)))?;
         let permit = self.exports.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
         let regions = self.regions();
@@ -170,6 +176,7 @@ impl Fleet {
             policy: Arc::clone(policy),
             limit: limit.clone(),
             window: options.window,
+            split_by: options.by,
             began: self.limiter().cluster_time(),
             regions,
             missing: Vec::new(),

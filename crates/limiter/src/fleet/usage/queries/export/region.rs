@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tidegate_core::{
+    billing::{Stream, StreamCounts},
     check::MatchedLimit,
     ids::{Caller, LimitId, RegionNumber},
     policy::{Limit, Policy},
-    store::{EntryKind, MAX_ENDED_HOLDS, MAX_HOLDS, Record, RecordKind},
+    store::{MAX_ENDED_HOLDS, MAX_HOLDS, Record},
     time::{ClusterTime, WindowId},
 };
 use tidegate_store::catalog::SliceRange;
@@ -50,8 +51,7 @@ pub(crate) struct SliceResponse {
 pub(super) struct SliceEntry {
     /// As in the record's key, which includes the anchor.
     pub(super) caller: Caller,
-    pub(super) is_unlimited: bool,
-    pub(super) counts: Vec<SliceCount>,
+    pub(super) counts: Vec<(Stream, StreamCounts)>,
     /// The number and the units of each credit.
     pub(super) credits: Vec<(u32, u64)>,
     /// The units that this region's open reservations hold, if there are any. A reservation may hold none.
@@ -69,21 +69,12 @@ impl SliceEntry {
         let entries =
             record.local_entries().into_iter().chain(record.entries.all().iter().copied());
         let in_window = entries.filter(|entry| entry.window_id == window_id);
-        let counts = in_window.filter_map(|entry| match entry.decode(RecordKind::Window) {
-            EntryKind::Usage { region, epoch, counts, .. } if counts.used > 0 => Some(SliceCount {
-                region: if entry.is_local() { local.0 } else { region.0 },
-                epoch: epoch.0,
-                used: counts.used,
-                refunded: counts.refunded,
-            }),
-            _ => None,
-        });
+        let counts = StreamCounts::of(in_window, local, is_unlimited);
 
         let holds = record.holds.iter().flat_map(|holds| holds.all());
         let open = holds.filter(|hold| hold.window_id == window_id && !hold.has_lapsed());
         Self {
             caller: *caller,
-            is_unlimited,
             counts: counts.collect(),
             credits: record.entries.credits(window_id).collect(),
             reserved: open.map(|hold| hold.amount).reduce(u64::saturating_add),
@@ -93,15 +84,6 @@ impl SliceEntry {
     pub(super) const fn is_empty(&self) -> bool {
         self.counts.is_empty() && self.credits.is_empty() && self.reserved.is_none()
     }
-}
-
-/// One region's usage in one epoch.
-#[derive(Debug, Encode, Decode)]
-pub(super) struct SliceCount {
-    pub(super) region: u32,
-    pub(super) epoch: u32,
-    pub(super) used: u64,
-    pub(super) refunded: u64,
 }
 
 impl Fleet {

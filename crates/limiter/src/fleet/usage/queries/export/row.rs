@@ -8,6 +8,7 @@ use tidegate_core::{
     policy::Policy,
 };
 
+use super::RowPart;
 use crate::callers::{CallerId, UtcTime};
 
 /// A caller's quota.
@@ -75,7 +76,7 @@ pub struct ExportRow {
     /// `REGION/` for a regional limit.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub credits: BTreeMap<String, u64>,
-    /// Whether the window ended at least 2 s ago, the caller has no open reservation in it, no region or node is
+    /// Whether the window ended at least 2 s ago, the caller has no open reservation or valid receipt in it, no region or node is
     /// missing, no billed count is orphaned, and no open incident affects the row. An explicit refund can still lower `used`.
     #[serde(rename = "final")]
     pub is_final: bool,
@@ -97,6 +98,11 @@ pub struct ExportRow {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<u64>>))]
     pub epochs: BTreeMap<String, [u64; 2]>,
+    /// The units that were admitted beyond the quota while the caller's terms allowed that, less `credit`.
+    pub overage: u64,
+    /// Set if the row is only a part of the caller's usage.
+    #[serde(flatten)]
+    pub part: Option<RowPart>,
 }
 
 /// A one-way fingerprint of the secret and policy `id` that callers are hashed with.

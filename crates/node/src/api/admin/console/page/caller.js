@@ -56,7 +56,7 @@ async function read(caller, send) {
   caller.isReading = true;
   try {
     if (startedAt >= caller.lookupDueAt || (await readOverrides(caller, send))) await lookUp(caller, send);
-    else await refreshPrimary(caller);
+    else if (await refreshPrimary(caller)) await lookUp(caller, send);
     caller.policies = mergePolicies(caller.data, caller.explanation);
     caller.wasSeen ||= hasRecords(caller.policies);
     caller.error = undefined;
@@ -114,9 +114,15 @@ async function readOverrides(caller, send) {
   return hasChanged;
 }
 
-/** Refreshes the policy in the URL, which needs no scan. */
+/** Refreshes the policy in the URL, which needs no scan. Resolves to whether the node's verdict may have changed. */
 async function refreshPrimary(caller) {
-  if (caller.query.id) Object.assign(primaryOf(caller), await request(`v1/callers/${caller.path}`));
+  if (!caller.query.id) return false;
+  const [before, after] = [primaryOf(caller), await request(`v1/callers/${caller.path}`)];
+  const outline = ({ labels, limits }) => JSON.stringify([labels, limits.map(({ quota, share }) => [quota, share >= 1])]);
+  const hasChanged = outline(before) !== outline(after);
+  const limits = after.limits.map((limit, index) => ({ days: before.limits[index]?.days, ...limit }));
+  Object.assign(before, after, { limits });
+  return hasChanged;
 }
 
 /** One field for each attribute that the policies read. Fields stay, so that a reload of policies loses no input. */
@@ -296,7 +302,7 @@ function draw() {
 function directorySection(added) {
   if (!added) return false;
   const pairs = Object.entries(added).map(([name, value]) => `${name}=${value}`);
-  return html("section", html("header", html("h2", "From the customer directory")), html("p", pairs.join(", ") || "The key has an empty row."));
+  return html("section", html("header", html("h2", "From the customer directory")), html("p", pairs.join(", ") || "Its row has no values."));
 }
 
 function lead() {
@@ -367,6 +373,7 @@ function verdict(policies, denials) {
   if (denials && !denial) return { state: "warn", title: `had ${denials.amount} in the last day`, text: ["It is within its limits now. ", text] };
   if (isTierUnknown()) return { state: "warn", title: `may be ${denial ? "denied" : "allowed"}: attributes are missing`, text };
   if (denial) return { state: "bad", title: "is denied", text };
+  if (closest?.limit.local?.overage && closest.limit.share > 1) return { state: "warn", title: "is in overage", text };
   if (closest?.limit.share >= NEAR) return { state: "warn", title: "is near its quota", text };
   if (!current.wasSeen && !current.path && policies.some(({ id }) => id)) {
     return { state: "warn", title: "has no recorded usage", text: ["It was not seen in the current windows, so check the spelling. ", text] };

@@ -1,5 +1,6 @@
 // A caller's usage: merging a lookup into one list of policies, evaluating their limits and rendering them.
 
+import { daysChart } from "./days.js";
 import { bar, duration, html, key, list, number, period, regionColour } from "./dom.js";
 
 /** The age at which another region's counts are considered stale. Peers send every second. */
@@ -79,10 +80,19 @@ function sharedPolicy({ policy, limits }, explained) {
   return { policy, shadow: explained?.shadow, anonymous: explained?.anonymous, limits: limits.map(convert) };
 }
 
+/** Whether a limit allows `cost`. For one unit, that is the node's verdict, and the estimate only supplies the words. */
+function evaluate(limit, cost, problems) {
+  const estimated = estimate(limit, cost, problems);
+  const { allowed, retry_after_ms: wait, remaining } = limit.local ?? {};
+  if (cost > 1 || limit.local?.allocation || allowed === undefined || allowed === Boolean(estimated.isAllowed)) return estimated;
+  if (allowed) return { isAllowed: true, description: `has ${number(remaining)} left` };
+  return { description: "denies this caller in this region", wait: wait ?? Infinity, when: wait !== null && "in" };
+}
+
 /** Estimates whether a limit allows `cost`. `wait` is in ms, and infinite if waiting does not help. */
-function evaluate({ quota, remaining, algorithm, reset_after_ms, local }, cost, problems) {
+function estimate({ quota, used, remaining, algorithm, reset_after_ms, local }, cost, problems) {
   const needed = Math.max(1, cost);
-  if (local?.overage) return { isAllowed: true, description: remaining ? `has ${number(remaining)} left before overage` : "is in overage" };
+  if (local?.overage) return { isAllowed: true, description: remaining ? `has ${number(remaining)} left before overage` : `is ${number(Math.max(0, used - quota))} beyond its quota` };
   if (quota === 0) return { description: "blocks this caller", wait: Infinity };
   if (quota === null) return { isAllowed: true, description: "is unlimited" };
   if (needed > quota) return { description: `allows at most ${number(quota)}`, wait: Infinity };
@@ -169,6 +179,7 @@ function limitRow(limit, cluster) {
       parts.map(({ region, colour, amount, isStale }) => html("span", key(colour, isStale), `${region} `, html("b", number(amount)))),
       used > 0 && html("span.small", resets),
     ),
+    daysChart(limit),
     quota_source && html("p.small.note", "Quota source: ", html("b", quota_source), local?.credit > 0 && `, plus a credit of ${number(local.credit)}`),
     stale.length > 0 &&
       html(
