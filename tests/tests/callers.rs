@@ -221,7 +221,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     exported(eu, &format!(" --allow-missing --out {}", file.display())).await.expect("it goes on");
     let csv = std::fs::read_to_string(&file).expect("it is written");
     assert!(csv.starts_with(
-        "customer,tier,used,used_ap,used_eu,used_us,window_start,window_end,id,missing_regions,window_id,policy,limit,quota,credit,credits,final,reserved,fingerprint,incomplete\n"
+        "customer,tier,used,used_ap,used_eu,used_us,window_start,window_end,id,missing_regions,window_id,policy,limit,quota,credit,credits,final,reserved,fingerprint,incomplete,overage\n"
     ));
     assert!(
         csv.lines().any(|line| line.starts_with("near,free,95,0,45,50,") && line.contains(",ap,")),

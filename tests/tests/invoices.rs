@@ -56,8 +56,8 @@ impl Ledger {
 
 async fn export(node: &NodeClient, options: &str) -> Vec<Value> {
     eventually(SOON, "the export succeeds", async || {
-        let output =
-            command(node, &format!("export --policy plan --limit monthly {options}")).await;
+        let words = format!("export --policy plan --limit monthly {options}");
+        let output = command(node, words.trim_end()).await;
         ensure(output.status.success(), || format!("{output:?}"))?;
         Ok(serde_json::Deserializer::from_slice(&output.stdout).into_iter().flatten().collect())
     })

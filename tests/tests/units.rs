@@ -87,7 +87,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     wait_for_tokens(us, 200, 2_134).await;
 
     // A caller without a token limit may still send a token cost, but unknown units are always rejected.
-    let check = |key: &str, tier: &str, costs: Value| json!({ "attributes": { "customer": "acme", "api_key": key, "tier": tier, "billing_start": "2026-03-17" }, "costs": costs });
+    let check = |key: &str, tier: &str, costs: Value| json!({ "attributes": { "customer": key, "api_key": key, "tier": tier, "billing_start": "2026-03-17" }, "costs": costs });
     let mut checks = vec![
         check("own", "internal", json!({ "tokens": 5_000_000 })),
         check("large", "free", json!({ "tokens": 5_000_000 })),

@@ -90,7 +90,8 @@ impl OpenRun {
         let stream = Stream { region, epoch, is_apart };
         let from = Counts { used: counts.used.saturating_sub(verdict.cost), ..counts };
         let known = verdict.window_total.saturating_sub(verdict.cost);
-        readings.runs.insert(stream, vec![Run { from, at, known, through: None, mark }]);
+        let through = Some((counts.used, at));
+        readings.runs.insert(stream, vec![Run { from, at, known, through, mark }]);
         open.extent = Some(Extent { stream, from: from.used, through: counts.used, last_at: now });
         (open, readings)
     }

@@ -144,8 +144,12 @@ impl Readings {
             }
         }
         self.normalize_unplaced();
+    }
 
-        // Most runs are only followed by another day, and then their extent is of no use.
+    /// Forgets the extents of runs that are only followed by another day or a clean change of terms.
+    ///
+    /// This is for the store's copy. A node's may lack a sibling's run, which its own would then seem not to overlap.
+    pub fn compact(&mut self) {
         let Self { runs, unplaced, .. } = self;
         for (stream, runs) in runs {
             for at in 1..runs.len() {
@@ -205,7 +209,7 @@ fn join_equal_runs(runs: &mut Vec<Run>) {
     runs.dedup_by(|next, run| {
         let is_same = continues(&run.mark, &next.mark);
         if is_same {
-            run.through = run.through.max(next.through);
+            run.through = run.through.max(next.through.or(Some((next.from.used, next.at))));
         } else if next.mark.terms.is_none() {
             next.mark.terms.clone_from(&run.mark.terms);
         }

@@ -163,11 +163,12 @@ impl Region {
             assert!(round < 10, "the nodes keep telling each other");
             let mut merged = self.stored.clone();
             self.nodes.iter().for_each(|node| merged.merge(node.cached.clone()));
+            merged.compact();
             if self.is_down || merged.is_like(&self.stored) {
                 return;
             }
             self.stored = merged;
-            for node in self.nodes.iter_mut().filter(|it| it.open.is_some()) {
+            for node in &mut self.nodes {
                 if self.stored.has_several_terms() {
                     node.close();
                     node.cached.merge(self.stored.clone());

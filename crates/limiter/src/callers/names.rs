@@ -478,11 +478,10 @@ impl NameCache {
     pub(crate) fn end_runs(&self, (key, bytes): HistoryUpdate) {
         let mut shard = self.shard(key.caller).lock();
         shard.stamps.remove(key.caller);
-        let has_runs =
-            shard.by_caller.get(&key.caller).is_some_and(|it| it.runs.memory_bytes() > 0);
+        let is_cached = shard.by_caller.get(&key.caller).is_some();
         drop(shard);
 
-        if let Some(history) = ProfileHistory::decode(&bytes).filter(|_| has_runs) {
+        if let Some(history) = ProfileHistory::decode(&bytes).filter(|_| is_cached) {
             self.insert(key, history, Latest { is_known: true, ..Latest::default() });
         }
     }
