@@ -16,10 +16,11 @@ export const TOKEN = "the-token-of-the-operators";
 export const READ_TOKEN = "the-read-only-token-for-support";
 
 /** Starts one node in each region, with the given `policies` setting. Returns them by region, and `stop`. */
-export async function startCluster(regions, policies, source = '"policies.toml"') {
+export async function startCluster(regions, policies, source = '"policies.toml"', customers = undefined) {
   const cwd = mkdtempSync(join(tmpdir(), "tidegate-"));
   const write = (name, text) => writeFileSync(join(cwd, name), text, { mode: 0o600 });
   write("policies.toml", policies);
+  if (customers) write("customers.csv", customers);
   write("secret", "0123456789abcdef".repeat(4));
   write("token", TOKEN);
   write("read-token", READ_TOKEN);
@@ -30,6 +31,7 @@ export async function startCluster(regions, policies, source = '"policies.toml"'
       region = "${region}"
       node = "${region}-0"
       policies = ${source}
+      ${customers ? 'customers = { source = "customers.csv" }' : ""}
       listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token", read_token_file = "read-token" }
       [cluster]
       listen = "${addresses[place]}"

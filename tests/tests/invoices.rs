@@ -2,11 +2,12 @@
 //!
 //! Set `INVOICE_CUSTOMERS` to try more sequences of plans.
 
-use std::{collections::BTreeMap, env, net::Ipv4Addr};
+use std::{collections::BTreeMap, convert::Infallible, env, net::Ipv4Addr};
 
-use hyper::Method;
+use hyper::{Method, Request, Response};
 use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus};
 use serde_json::{Value, json};
+use tidegate_client::{Client, GlobalKeyExtractor, RateLimitLayer};
 use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
@@ -14,6 +15,7 @@ use tidegate_tests::{
     gateway::{Gateway, GatewaySetup, files_of},
     node::NodeClient,
 };
+use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use crate::callers::command;
 
@@ -278,6 +280,29 @@ async fn a_receipt_refunds_its_own_charge_once_in_its_region() {
     assert_eq!(sum(&export(eu, "").await, "a", "used"), 3 + 30);
     let limits = eu.usages(&[("customer", "a"), ("tier", "flat")]).await.unwrap();
     assert!(limits.iter().any(|limit| limit["name"] == "rate" && limit["used"] == 9), "{limits:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn in_the_tower_layer_failures_are_free() {
+    let policies = POLICIES.replace("customer", "method");
+    let cluster = start(&["eu"], 1, &policies).await;
+    let node = cluster.node("eu-0");
+    let url = format!("http://{}", node.http);
+    let client = Client::builder().node(url).timeout(SOON).build().unwrap();
+    let app = service_fn(async |request: Request<u16>| {
+        Ok::<_, Infallible>(Response::builder().status(*request.body()).body(()).unwrap())
+    });
+    let service = RateLimitLayer::new(client.clone()).key(GlobalKeyExtractor).layer(app);
+
+    for status in [200, 502, 404, 500, 429, 200] {
+        let response = service.clone().oneshot(Request::get("/").body(status).unwrap()).await;
+        let response = response.unwrap();
+        assert_eq!(response.status(), status);
+        assert!(!format!("{:?}", response.headers()).contains("5xx"));
+    }
+    client.close().await;
+    assert_eq!(export(node, "").await[0]["used"], 3);
     cluster.stop().await;
 }
 

@@ -1,7 +1,19 @@
 //! Turns a usage query into the decision that a check of the same cost would get. Nothing is charged, and no ban starts.
 
-use super::{Decision, verdicts};
-use crate::policy::Algorithm;
+use super::{Decision, LimitVerdict, verdicts};
+use crate::{policy::Algorithm, time::Micros};
+
+impl LimitVerdict {
+    /// For a usage query, whether this limit would allow a check of the same cost, and otherwise when it would.
+    pub fn dry_run(&self) -> (bool, Option<Micros>) {
+        // A query has no wait of its own, but the cost fits once the limit has reset. Slots have no such time.
+        let limit = self.limit();
+        let fits_later =
+            self.cost.max(1) <= limit.ceiling() && limit.algorithm != Algorithm::Concurrency;
+        let is_allowed = self.has_capacity();
+        (is_allowed, (!is_allowed && fits_later).then_some(self.reset_after))
+    }
+}
 
 impl Decision {
     /// Denies the limits of a [usage query](super::Purpose::Usage) that have no room for its cost.
@@ -27,12 +39,7 @@ impl Decision {
                     verdict.set_banned(verdict.reset_after);
                 }
             } else if !verdict.has_capacity() {
-                let limit = verdict.limit();
-                // A query has no wait of its own, but the cost fits once the limit has reset. Slots have no such time.
-                let fits_later = verdict.cost.max(1) <= limit.ceiling()
-                    && limit.algorithm != Algorithm::Concurrency;
-                verdict.allowed = false;
-                verdict.retry_after = fits_later.then_some(verdict.reset_after);
+                (verdict.allowed, verdict.retry_after) = verdict.dry_run();
             }
         }
 

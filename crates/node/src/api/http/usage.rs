@@ -106,7 +106,7 @@ struct LimitUsage<'a> {
     consistency: Option<&'static str>,
     /// Whether this limit would allow a check that costs 1.
     allowed: bool,
-    /// If it would not, the time until it would. Null if waiting does not help.
+    /// If it would not, the longest time until it would. Null if waiting does not help.
     #[schema(required)]
     retry_after_ms: Option<u64>,
     used: u64,
@@ -277,6 +277,7 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
         Some(_) => (limit.quota, 0),
         None => (limit.quota, verdict.remaining),
     };
+    let (has_room, retry_after) = verdict.dry_run();
     LimitUsage {
         name: &limit.name,
         quota,
@@ -286,8 +287,8 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
         algorithm: limit.algorithm.as_str(),
         scope: limit.scope.as_str(),
         consistency: encode::consistency(limit),
-        allowed: verdict.allowed && ban.is_none(),
-        retry_after_ms: ban.max(verdict.retry_after).map(Micros::as_millis_ceil),
+        allowed: has_room && ban.is_none(),
+        retry_after_ms: ban.max(retry_after).map(Micros::as_millis_ceil),
         used: verdict.used,
         remaining,
         unlimited: limit.is_unlimited().then_some(true),

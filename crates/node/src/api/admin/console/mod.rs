@@ -23,7 +23,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 19] = [
+const FILES: [(&str, &str, &str); 20] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -34,6 +34,7 @@ const FILES: [(&str, &str, &str); 19] = [
     ("/console/top.js", SCRIPT, include_str!("page/top.js")),
     ("/console/traffic.js", SCRIPT, include_str!("page/traffic.js")),
     ("/console/usage.js", SCRIPT, include_str!("page/usage.js")),
+    ("/console/days.js", SCRIPT, include_str!("page/days.js")),
     ("/console/history.js", SCRIPT, include_str!("page/history.js")),
     ("/console/overrides.js", SCRIPT, include_str!("page/overrides.js")),
     ("/console/policies.js", SCRIPT, include_str!("page/policies.js")),

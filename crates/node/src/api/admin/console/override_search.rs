@@ -36,8 +36,15 @@ pub(in crate::api::admin) async fn search(
     JsonBody(OverrideQuery { mut attributes, value }): JsonBody<OverrideQuery>,
 ) -> Response {
     attributes.extend(customers.find(&as_attributes(&attributes)).shown().unwrap_or_default());
-    let overrides =
+    let mut overrides =
         fleet.find_overrides(|name| attributes.get(name).or(value.as_ref()).map(String::as_str));
+
+    // The value may be a key, and the overrides of its customer apply to it too.
+    let row = customers.by().zip(value.as_deref()).and_then(|key| customers.find(&[key]).shown());
+    let of_row = fleet.find_overrides(|name| row.as_ref()?.get(name).map(String::as_str));
+    overrides.retain(|entry| of_row.iter().all(|other| other.id != entry.id));
+    overrides.extend(of_row);
+
     let blocks = fleet.select_overrides(|entry| {
         entry.effect == OverrideEffect::Block
             && value.is_none()

@@ -14,6 +14,9 @@ use utoipa_swagger_ui::Config;
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// Swagger UI's own page has no viewport, so a phone would draw it 980 pixels wide.
+const HEAD: &str = r#"<head><meta name="viewport" content="width=device-width, initial-scale=1">"#;
+
 const REFERENCE_URL: &str =
     concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/reference");
 
@@ -33,5 +36,10 @@ pub(super) async fn file(name: Option<Path<String>>) -> Result<Response, HttpPro
     let file = utoipa_swagger_ui::serve(name, Arc::new(config))
         .map_err(|error| HttpProblem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?
         .ok_or_else(|| HttpProblem::new(StatusCode::NOT_FOUND, "no such file: open /docs/"))?;
-    Ok((super::headers(&file.content_type, CONTENT_SECURITY_POLICY), file.bytes).into_response())
+    let headers = super::headers(&file.content_type, CONTENT_SECURITY_POLICY);
+    if name == "index.html" {
+        let page = String::from_utf8_lossy(&file.bytes).replacen("<head>", HEAD, 1);
+        return Ok((headers, page).into_response());
+    }
+    Ok((headers, file.bytes).into_response())
 }

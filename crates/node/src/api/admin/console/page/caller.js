@@ -84,7 +84,9 @@ function subjectIn(caller, limit) {
   const entry = caller.data.callers.find(({ id, policy }) => id === owner?.id && policy === owner?.policy) ?? primaryOf(caller);
   // With its key, the page can show the overrides that select it.
   const onKey = (attributes) => (caller.query = { attributes });
-  return { ...subjectOf(entry, caller.query.attributes, caller.explanation), onKey };
+  // A quota belongs to the customer, which the directory may have found by one of its keys.
+  const given = caller.query.attributes && { ...(limit && caller.data.directory), ...caller.query.attributes };
+  return { ...subjectOf(entry, given, caller.explanation), onKey };
 }
 
 async function lookUp(caller, send) {
@@ -96,7 +98,7 @@ async function lookUp(caller, send) {
     data.warnings.push(`could not check which policies match: ${error.message}`);
   }
 
-  caller.data = data;
+  Object.assign(caller, { data, policies: mergePolicies(data, caller.explanation) });
   const mayScan = !data.callers.length || data.callers.some(({ policy }) => !hasKey(caller, policy));
   const pause = Math.min(SCAN_PAUSE_FACTOR * (performance.now() - startedAt), MAX_SCAN_PAUSE_MS);
   caller.lookupDueAt = mayScan ? performance.now() + pause : 0;
@@ -177,9 +179,12 @@ onAction("change-quota", (caller) => {
   return offerOverride("quota", subjectIn(caller, limit), limit);
 });
 onAction("reset", offerReset);
-onAction("caller-overrides", (caller, button) => {
+onAction("caller-overrides", async (caller, button) => {
   const entry = caller.overrides.find(({ id }) => id === button.value);
-  return entry && offerRemoval(entry);
+  const outcome = entry && (await offerRemoval(entry));
+  // The focused button is about to disappear.
+  if (outcome) byId("change-quota").focus();
+  return outcome;
 });
 
 const displayName = (caller) => (primaryOf(caller) ? shorten(nameOf(primaryOf(caller))) : "This caller");

@@ -92,6 +92,8 @@ setUpTheme();
 addEventListener("resize", draw);
 addEventListener("hashchange", () => {
   refreshView();
+  // The link that was followed may be in the view that is now hidden.
+  if (!document.activeElement.checkVisibility() || document.activeElement === document.body) document.querySelector("main").focus();
   scrollTo(0, 0);
 });
 draw();

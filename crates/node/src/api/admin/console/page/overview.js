@@ -41,6 +41,12 @@ const PROBLEMS = {
   rejected_file: {
     title: "A file was rejected",
     effect: "The node keeps using the last valid one",
+    isAboutFile: true,
+  },
+  customer_directory: {
+    title: "The customer directory needs attention",
+    effect: "Checks use the last good rows",
+    isAboutFile: true,
   },
   certificate: {
     title: "A node's certificate has expired",
@@ -89,6 +95,10 @@ const PROBLEMS = {
   orphaned_usage: {
     title: "Billed usage is orphaned",
     effect: "No export is final until the policies keep or discard it",
+  },
+  incident: {
+    title: "Bills are not final",
+    effect: "Usage may be lost, or a node is silent",
   },
   gossip_size: {
     title: "The cluster is outgrowing gossip",
@@ -155,12 +165,12 @@ function verdict(status, fleet, problems, failure) {
   }
   if (!fleet) return { state: "wait", title: "Checking all regions…", text: "" };
   if (problems.length) {
-    const [{ state, effect, action, kind }] = problems;
+    const [{ state, effect, action, kind, isAboutFile, text }] = problems;
     const more = problems.filter((problem) => problem.kind !== kind).length;
     return {
       state,
       title: headline(problems),
-      text: [sentence(effect), " ", html("b", sentence(action)), more > 0 && ` See ${count(more, "more problem")} below.`],
+      text: [isAboutFile && [sentence(text), " "], sentence(effect), " ", html("b", sentence(action)), more > 0 && ` See ${count(more, "more problem")} below.`],
     };
   }
   if (fleet.warnings.length) {
@@ -174,7 +184,7 @@ function facts(fleet) {
   const nodes = fleet ? nodesOf(fleet) : [];
   const healthy = nodes.filter((node) => node.healthy);
   const fact = ([name, value, unit]) => html("div", html("dt", name), html("dd", html("b", value), ` ${unit}`));
-  return [...trafficFacts(), ["Healthy nodes", fleet ? number(healthy.length) : "–", fleet ? `of ${nodes.length}` : ""]].map(fact);
+  return [...trafficFacts(), ["Nodes without a problem", fleet ? number(healthy.length) : "–", fleet ? `of ${nodes.length}` : ""]].map(fact);
 }
 
 function regionRow({ region, nodes }, problems) {
