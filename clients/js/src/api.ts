@@ -167,7 +167,12 @@ export function lines(checks: Call<Decision>[]): Call<NodeResponse[]> {
 }
 
 /** Bills a check that failed open `count` times. `accepted` is absent if the delivery can never succeed. */
-export function deliver(check: string, count: number, status: number, idempotencyKey: string): Call<{ accepted?: number }> {
+export function deliver(
+  check: string,
+  count: number,
+  status: number,
+  idempotencyKey: string,
+): Call<{ accepted?: number }> {
   return {
     path: `/v1/deliver?count=${count}${status ? `&status=${status}` : ""}`,
     body: check,

@@ -80,7 +80,8 @@ export function resultOfResponse({ headers: all, body: decision }: NodeResponse<
 
 export function resultOfError(error: TidegateError, onFailure: OnFailure): CheckResult {
   const { outcome, status, headers } = error;
-  if (mayFailOpen(error) && onFailure === "open") return { outcome, allowed: true, headers: {}, release, finish, error };
+  if (mayFailOpen(error) && onFailure === "open")
+    return { outcome, allowed: true, headers: {}, release, finish, error };
   return { outcome, allowed: false, headers: { ...headers }, release, finish, error, problem: failureProblem(status) };
 }
 

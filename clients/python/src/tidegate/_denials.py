@@ -9,8 +9,8 @@ from threading import RLock
 from typing import NamedTuple
 
 from ._decision import Decision
-from ._problem import denial_status
 from ._fork import reset_after_fork
+from ._problem import denial_status
 from ._steps import monotonic
 
 MAX_DENIALS = 10_000
