@@ -46,14 +46,13 @@ MIGRATION = """
 # Brings that to version 2. `measure` is the field of an export that the ledger sends.
 MIGRATION_2 = """
     BEGIN;
-    ALTER TABLE periods ADD COLUMN fingerprint TEXT;
     ALTER TABLE setup ADD COLUMN measure TEXT DEFAULT 'used';
     PRAGMA user_version = 2;
     COMMIT;
 """
 # A customer's periods that were recorded under other IDs, the one with the closest usage first.
 UNDER_OTHER_IDS = """
-    SELECT period, billable FROM periods WHERE name = ? AND period LIKE '%/' || ? AND fingerprint IS NOT ?
+    SELECT period, billable FROM periods WHERE name = ? AND period LIKE '%/' || ?
     ORDER BY abs(billable - ?)
 """
 UNSENT = """
@@ -116,11 +115,11 @@ def total_of(ledger: sqlite3.Connection, row: Row) -> int:
 
 
 def follow_new_id(ledger: sqlite3.Connection, row: Row, exported: set[str]) -> None:
-    """A new hash key or policy `id` gives every customer a new ID. Its period must not be billed again."""
+    """A new hash key, policy `id` or `key` gives every customer a new ID. Its period must not be billed again."""
     period, total = period_of(row), total_of(ledger, row)
     if ledger.execute("SELECT 1 FROM periods WHERE period = ?", [period]).fetchone():
         return
-    values = [(row["labels"] or {}).get("customer"), row["window_id"], row.get("fingerprint"), total]
+    values = [(row["labels"] or {}).get("customer"), row["window_id"], total]
     for old, billable in ledger.execute(UNDER_OTHER_IDS, values).fetchall():
         # A customer can have several rows, if the policy counts by something else.
         if old not in exported:
@@ -140,7 +139,6 @@ def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: I
 
     period = period_of(row)
     ledger.execute("INSERT OR IGNORE INTO periods (period, billable) VALUES (?, 0)", [period])
-    ledger.execute("UPDATE periods SET fingerprint = ? WHERE period = ?", [row.get("fingerprint"), period])
     [old] = ledger.execute("SELECT * FROM periods WHERE period = ?", [period])
     [[sent]] = ledger.execute("SELECT coalesce(sum(value), 0) FROM events WHERE period = ?", [period])
     labels = row["labels"] or {}

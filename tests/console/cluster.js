@@ -31,7 +31,7 @@ export async function startCluster(regions, policies, source = '"policies.toml"'
       region = "${region}"
       node = "${region}-0"
       policies = ${source}
-      ${customers ? 'customers = { source = "customers.csv" }' : ""}
+      ${customers ? 'customers = { source = "file:customers.csv" }' : ""}
       listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token", read_token_file = "read-token" }
       [cluster]
       listen = "${addresses[place]}"

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { launchBrowser } from "./browser.js";
 import { startCluster, TOKEN } from "./cluster.js";
 
@@ -49,15 +50,11 @@ async function open(view, steps, options = {}) {
   assert.deepEqual(errors, []);
 }
 
-async function openByName(page, text, name) {
-  const search = page.getByRole("searchbox").first();
-  const result = page.getByRole("link", { name }).first();
-  for (let attempt = 0; attempt < 50 && !(await result.isVisible()); attempt++) {
-    await search.fill(text);
-    await search.press("Enter");
-    await page.waitForTimeout(300);
-  }
-  await result.press("Enter");
+/** A search with one result opens that caller. */
+async function openByName(page, text) {
+  while (!(await admin("callers/search", { name: text })).callers.length) await setTimeout(100);
+  await page.getByLabel("Find a caller").fill(text);
+  await page.keyboard.press("Enter");
 }
 
 async function lookUp(page, key) {
@@ -68,7 +65,7 @@ async function lookUp(page, key) {
 test("a customer in overage is not called denied, and its days are drawn", async () => {
   assert.equal((await check("key-5", 2_400)).allowed, true);
   await open("#overview", async (page, heading) => {
-    await openByName(page, "societe", /Société/);
+    await openByName(page, "societe");
     await heading("is in overage");
     assert.notEqual(await page.evaluate(() => document.activeElement.localName), "body");
     await page.getByRole("listitem", { name: /: 2,400, with an overage of 400$/ }).waitFor();
@@ -82,17 +79,21 @@ test("a customer in overage is not called denied, and its days are drawn", async
 
 test("the verdict follows each change before the next check, and that check agrees", async () => {
   await check("key-6", 50);
-  const customer = { attribute: "customer", value: "Café\\ Müller" };
+  const customer = { attribute: "customer", value: "Café Müller" };
   await open("#overview", async (page, heading) => {
     const agree = async (title, allowed) => {
       await heading(title);
       assert.equal((await check("key-6")).allowed, allowed, String(title));
     };
-    const set = async (effect) => (await admin("overrides", { ...customer, ...effect })).overrides[0].id;
-    await openByName(page, "cafe", /Café/);
+    const set = async (effect) => {
+      const response = await admin("overrides", { ...customer, ...effect });
+      assert.ok(response.overrides, JSON.stringify(response));
+      return response.overrides[0].id;
+    };
+    await openByName(page, "cafe");
     await agree("is denied", false);
 
-    for (const effect of [{ at_least: { monthly: 500 } }, { quota: { monthly: null } }, { tier: "pro" }]) {
+    for (const effect of [{ at_least: { monthly: 500 } }, { quotas: { monthly: null } }, { tier: "pro" }]) {
       const id = await set({ policy: "plan", ...effect });
       await agree(/is (within its limits|allowed|in overage)|had .* in the last day/, true);
       const block = await set({ block: true });
@@ -109,7 +110,7 @@ test("a quota that is changed from a key's page is the customer's", async () => 
   await check("key-1", 1_000);
   await open("#caller", async (page, heading) => {
     await page.route("**/v1/overrides/search", async (route) => {
-      await page.waitForTimeout(1_500).catch(() => {});
+      await setTimeout(1_500);
       await route.fallback();
     }, { times: 1 });
     await lookUp(page, "key-1");
@@ -152,7 +153,7 @@ test("the API page fits a phone", async () => {
 });
 
 test("an invalid customers file is named at the top", async () => {
-  cluster.write("customers.csv", `${CUSTOMERS}"key-7,open\n`);
+  cluster.write("customers.csv", CUSTOMERS.replace("api_key", "token"));
   await open("#overview", async (page, heading) => {
     await heading("The customer directory needs attention");
     assert.match(await page.locator("#verdict").textContent(), /customers\.csv/);

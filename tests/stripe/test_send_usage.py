@@ -568,8 +568,9 @@ def test_real_node_with_a_billing_date_that_changes(billing):
     assert {event.customer for event in billing.stripe.events} == {"cus_acme"}
 
 
-def test_a_period_is_billed_once_when_its_id_changes(billing):
-    moved = {"id": "f" * 32, "fingerprint": "0123456789abcdef"}
+@pytest.mark.parametrize("new_hash_key", [{}, {"fingerprint": "0123456789abcdef"}])
+def test_a_period_is_billed_once_when_its_id_changes(billing, new_hash_key):
+    moved = {"id": "f" * 32, **new_hash_key}
     billing.send(row(800), row(800, **moved), row(900, **moved))
     assert billing.values() == [800, 100]
 
@@ -581,7 +582,9 @@ def test_a_new_id_without_an_import_is_no_refund(billing):
 
 
 def test_a_customer_can_have_several_ids_at_once(billing):
-    billing.send(row(800), row(30, id="f" * 32))
+    billing.send(row(800))
+    billing.export(row(800), row(30, id="f" * 32))
+    billing.run()
     assert billing.values() == [800, 30]
 
 

@@ -260,13 +260,13 @@ async fn a_receipt_refunds_its_own_charge_once_in_its_region() {
 
     // The first response of each of these is lost.
     let id = ("tidegate-check-id", "0123456789abcdef");
-    send(eu, &[id]).await;
+    let first = send(eu, &[id]).await;
     let retried = send(sibling, &[id, ("tidegate-retry", "0")]).await;
     let keyed = [
         send(eu, &[("idempotency-key", "k")]).await,
         send(sibling, &[("idempotency-key", "k")]).await,
     ];
-    for check in keyed.iter().chain([&retried, &retried]) {
+    for check in keyed.iter().chain([&retried, &retried, &first]) {
         assert_eq!(redeem(sibling, check, 429).await, 200, "{check}");
     }
     for (status, key) in [("&status=503", "free"), ("&status=404", "billed")] {

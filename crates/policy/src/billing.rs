@@ -10,6 +10,9 @@ use super::{Algorithm, Attributes, Limit, MatchBudget, Policy, PolicySet, attrib
 /// The shortest window that is billed by default.
 const MIN_DEFAULT_WINDOW: Micros = Micros::from_secs(86_400);
 
+/// The trial of a shorter window takes no readings, which would cost a write for each caller and window.
+const MIN_TRIAL_WINDOW: Micros = Micros::from_secs(3_600);
+
 impl Policy {
     /// Why a limit of this policy with this algorithm cannot be billed, and how to fix that.
     pub(crate) fn billing_obstacle(&self, algorithm: Algorithm) -> Option<&'static str> {
@@ -34,18 +37,19 @@ impl Policy {
     }
 
     /// Whether such a limit of this policy would be billed by default, if the policy were not in shadow mode.
-    #[inline]
     pub fn is_trial_of_bill(&self, algorithm: Algorithm, window: Window) -> bool {
-        self.shadow
-            && !self.labels.is_empty()
-            && algorithm.is_window_counter()
-            && window.nominal_length() >= MIN_DEFAULT_WINDOW
+        self.is_trial(algorithm) && window.nominal_length() >= MIN_DEFAULT_WINDOW
+    }
+
+    #[inline]
+    fn is_trial(&self, algorithm: Algorithm) -> bool {
+        self.shadow && !self.labels.is_empty() && algorithm.is_window_counter()
     }
 
     /// Whether nodes take readings of a limit's counts: it is billed, or may be after its trial.
     #[inline]
     pub fn takes_readings(&self, limit: &Limit) -> bool {
-        limit.billed || self.is_trial_of_bill(limit.algorithm, limit.window)
+        limit.billed || self.is_trial(limit.algorithm) && limit.window.nominal_length() >= MIN_TRIAL_WINDOW
     }
 
     /// The usage beyond which a caller with these labels and this quota has overage, if it can have any.

@@ -35,11 +35,11 @@ pub struct OpenRun {
     extent: Option<Extent>,
 }
 
-/// The gross counts before this node's first check of a run, and after its last.
+/// The counts before this node's first check of a run, and the gross count after its last.
 #[derive(Debug, Clone, Copy)]
 struct Extent {
     stream: Stream,
-    from: u64,
+    from: Counts,
     through: u64,
     last_at: ClusterTime,
 }
@@ -92,7 +92,7 @@ impl OpenRun {
         let known = verdict.window_total.saturating_sub(verdict.cost);
         let through = Some((counts.used, at));
         readings.runs.insert(stream, vec![Run { from, at, known, through, mark }]);
-        open.extent = Some(Extent { stream, from: from.used, through: counts.used, last_at: now });
+        open.extent = Some(Extent { stream, from, through: counts.used, last_at: now });
         (open, readings)
     }
 
@@ -105,8 +105,10 @@ impl OpenRun {
         let Some(extent) = &mut self.extent else { return false };
 
         // Replies arrive in any order, so this one may precede the reading.
-        let belongs =
-            extent.stream.epoch == epoch && counts.used > extent.from && at < self.day_ends;
+        let follows = extent.stream.epoch == epoch && counts.used > extent.from.used;
+        // Otherwise refunds have reached into earlier runs, which this check must not fill up again.
+        let is_above = counts.net() >= extent.from.net().saturating_add(verdict.cost);
+        let belongs = follows && is_above && at < self.day_ends;
         if belongs {
             (extent.through, extent.last_at) = (extent.through.max(counts.used), at);
         }
@@ -117,7 +119,7 @@ impl OpenRun {
     pub fn close(self, readings: &mut Readings) {
         let Some(Extent { stream, from, through, last_at }) = self.extent else { return };
         let runs = readings.runs.get_mut(&stream).into_iter().flatten();
-        if let Some(run) = runs.rev().find(|run| run.from.used <= from) {
+        if let Some(run) = runs.rev().find(|run| run.from.used <= from.used) {
             run.through = run.through.max(Some((through, last_at.0 / 1_000)));
         }
         readings.normalize();

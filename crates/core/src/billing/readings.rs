@@ -26,7 +26,7 @@ pub struct Readings {
 /// The units from one reading of a stream to the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Run {
-    /// The stream's counts before its first check.
+    /// The stream's counts before its first check. `refunded` grows if later refunds go below their difference.
     pub(super) from: Counts,
     pub(super) at: u64,
     /// The net usage of all regions that the store knew of by then.
@@ -120,6 +120,12 @@ impl Readings {
         self.unplaced.iter().any(|it| it.region == stream.region && it.until >= at)
     }
 
+    /// Whether the first reading came after other usage, as when a trial gets its `labels` only as it ends.
+    pub(super) fn begins_late(&self) -> bool {
+        let first = self.runs.values().filter_map(|runs| runs.first()).min_by_key(|run| run.at);
+        first.is_some_and(|run| run.from.used > 0 && self.unplaced.iter().all(|it| it.at > run.at))
+    }
+
     /// The latest run that a region had begun by `at`.
     pub(super) fn run_at(&self, region: RegionNumber, at: u64) -> Option<&Run> {
         let own = self.runs.iter().filter(|(stream, _)| stream.region == region);
@@ -209,6 +215,7 @@ fn join_equal_runs(runs: &mut Vec<Run>) {
     runs.dedup_by(|next, run| {
         let is_same = continues(&run.mark, &next.mark);
         if is_same {
+            run.from.refunded = run.from.refunded.max(run.from.used.saturating_sub(next.from.net()));
             run.through = run.through.max(next.through.or(Some((next.from.used, next.at))));
         } else if next.mark.terms.is_none() {
             next.mark.terms.clone_from(&run.mark.terms);

@@ -181,6 +181,11 @@ impl<'a> StreamSplit<'a, '_> {
             return self.push(PartSource::BeforeUpgrade, None, &terms, units, None);
         }
 
+        // Nothing says what the terms were, so the error favors the customer.
+        if previous.is_none() && readings.begins_late() {
+            return self.push(PartSource::Requests, None, &Terms::default(), units, None);
+        }
+
         let span = previous.map_or(0, |run| run.at)..=first.map_or(u64::MAX, |run| run.at);
         let mut marks: Vec<_> = readings
             .marks()

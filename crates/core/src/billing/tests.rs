@@ -197,6 +197,9 @@ fn random_month(seed: u64, regions: usize, faults: Faults) -> Month {
             8..10 if faults.outages => month.regions[region].is_down = true,
             10..25 if month.regions[region].is_down => month.recover(region, random.random()),
             25..35 => tiers[1] = tiers[0],
+            35 if regions == 1 && !faults.outages && !faults.lag => {
+                month.refund(0, random.random_range(0..=month.ledger.len().min(60) as u64));
+            }
             action => {
                 let cost = random.random_range(1..8);
                 month.check(region, node, tiers[if faults.lag { node } else { 0 }], cost);
@@ -274,6 +277,25 @@ fn flapping_terms_stay_bounded_and_keep_the_long_runs() {
     assert!(month.readings().runs.values().all(|runs| runs.len() <= MAX_CHANGES + 1));
     let (found, owed) = month.overage(0);
     assert!((1_950..=owed).contains(&found), "{found} of {owed}");
+}
+
+#[test]
+fn later_usage_does_not_fill_a_refunded_part_again() {
+    let mut month = Month::new(1);
+    month.check(0, 0, 1, 80);
+    month.check(0, 0, 3, 1);
+    month.refund(0, 31);
+    month.check(0, 0, 3, 100);
+    assert_eq!(month.overage(0), (0, 0));
+}
+
+#[test]
+fn usage_before_the_first_reading_is_no_overage() {
+    let mut month = Month::new(1);
+    month.counts_of(0).1.used = 100;
+    month.ledger.extend([(0, 3); 100]);
+    month.check(0, 0, 1, 1);
+    assert_eq!(month.overage(0), (1, 1));
 }
 
 #[test]

@@ -337,7 +337,10 @@ pub(crate) async fn store_histories(
     let merge = |key: Key, update: &[u8], stored: ProfileHistory, replaces: Vec<u8>| {
         let mut merged = ProfileHistory::decode(update)?;
         merged.merge(stored.clone());
-        merged.readings.values_mut().for_each(Readings::compact);
+        // The first attempt's bytes are merged again if the store turns out to have a history.
+        if !replaces.is_empty() {
+            merged.readings.values_mut().for_each(Readings::compact);
+        }
 
         let is_redundant = match origin {
             Origin::Local | Origin::Import => merged.equals_ignoring_time(&stored),

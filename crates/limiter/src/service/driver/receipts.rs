@@ -44,11 +44,12 @@ impl Limiter {
             return;
         }
 
-        // Each retry under one key has the same charge.
+        // All attempts with one key or check ID share one charge.
         let of_key =
             |key| CallerHasher::new(&self.hash_key()).part("receipt").part(key).finish().0[0];
+        let of_attempt = request.attempt.map(|attempt| attempt.id.0);
         decision.receipt = Some(Box::new(Receipt {
-            id: request.idempotency_key.map_or_else(rand::random, of_key),
+            id: request.idempotency_key.map(of_key).or(of_attempt).unwrap_or_else(rand::random),
             is_repeatable: request.idempotency_key.is_some(),
             region: self.0.region,
             issued: issued(),

@@ -137,6 +137,8 @@ impl<L: LockFamily> Engine<L> {
             .collect();
         let cluster = self.node.cluster_time(now);
         planned.retain(|plan| plan.window_id.next() >= plan.window().id_at(cluster));
+        // A retry's receipt is younger than its charge, and must not change a final bill.
+        planned.retain(|plan| cluster.since(plan.window().end(plan.window_id)) < Receipt::LIFETIME);
         if planned.is_empty() || cluster.since(receipt.issued) >= Receipt::LIFETIME {
             return UpdateStep::Done(Err(UpdateError::Expired));
         }
