@@ -229,19 +229,47 @@ async fn a_trial_counts_past_the_quota_and_is_never_overage() {
             (&response["limits"][0]["used"], &response["shadow"]),
             (&json!(used), &json!(is_shadow))
         );
-        assert!(response.get("receipt").is_none());
     }
+    let failed = check(node, "a", "free", 7).await;
+    assert_eq!(redeem(node, &failed, 500).await, 200);
     check(node, "a", "small", 100).await;
 
     cluster.write_policies(POLICIES);
     eventually(SOON, "the trial has ended", async || {
-        let response = check(node, "probe", "small", 1).await;
-        ensure(response["receipt"].is_string(), || response.to_string())
+        let response = check(node, "probe", "free", 21).await;
+        ensure(response["allowed"] == false, || response.to_string())
     })
     .await;
     check(node, "a", "small", 2).await;
     let rows = export(node, "").await;
     assert_eq!((sum(&rows, "a", "used"), sum(&rows, "a", "overage")), (147, 2));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_refund_after_an_upgrade_leaves_no_overage() {
+    let anchored = POLICIES.replace("window = \"31d\"", "window = 'month'\nanchor = 'since'");
+    let cluster = start(&["eu"], 1, &anchored).await;
+    let node = cluster.node("eu-0");
+    let send = async |path, body: Value| {
+        node.request(Method::POST, path, &[], body.to_string()).await.json()
+    };
+    let body = |customer, tier, cost| json!({ "attributes": { "customer": customer, "tier": tier, "since": "2026-03-17" }, "cost": cost });
+
+    send("/v1/check", body("a", "small", 52)).await;
+    let failed = send("/v1/check", body("a", "small", 30)).await;
+    send("/v1/check", body("a", "flat", 100)).await;
+    assert_eq!(redeem(node, &failed, 500).await, 200);
+
+    let mut reservation = body("b", "small", 1_000);
+    reservation["ttl_ms"] = json!(60_000);
+    let reserved = send("/v1/reserve", reservation).await;
+    send("/v1/check", body("b", "large", 20)).await;
+    send("/v1/settle", json!({ "reservation": reserved["reservation"], "actual": 55 })).await;
+
+    let rows = export(node, "").await;
+    let found = ["a", "b"].map(|it| (sum(&rows, it, "used"), sum(&rows, it, "overage")));
+    assert_eq!(found, [(152, 2), (75, 5)], "{reserved}");
     cluster.stop().await;
 }
 

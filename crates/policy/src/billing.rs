@@ -49,7 +49,8 @@ impl Policy {
     /// Whether nodes take readings of a limit's counts: it is billed, or may be after its trial.
     #[inline]
     pub fn takes_readings(&self, limit: &Limit) -> bool {
-        limit.billed || self.is_trial(limit.algorithm) && limit.window.nominal_length() >= MIN_TRIAL_WINDOW
+        limit.billed
+            || self.is_trial(limit.algorithm) && limit.window.nominal_length() >= MIN_TRIAL_WINDOW
     }
 
     /// The usage beyond which a caller with these labels and this quota has overage, if it can have any.

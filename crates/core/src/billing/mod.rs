@@ -29,6 +29,7 @@ pub use readings::Readings;
 pub use split::{Part, PartSource, StreamCounts};
 
 mod encoding;
+mod late_refund;
 mod open_run;
 mod readings;
 mod split;

@@ -53,6 +53,13 @@ impl Period {
     }
 }
 
+impl Stream {
+    pub(super) fn of(verdict: &LimitVerdict, region: RegionNumber, position: Position) -> Self {
+        let is_apart = verdict.limit().enforcement == Enforcement::UnlimitedApart;
+        Self { region, epoch: position.epoch, is_apart }
+    }
+}
+
 impl Terms {
     /// The terms under which a verdict has admitted a caller with this tier.
     pub fn of(verdict: &LimitVerdict, tier: &str) -> Self {
@@ -82,12 +89,11 @@ impl OpenRun {
         let at = now.0 / 1_000;
 
         let mut readings = Readings::default();
-        let Some(Position { epoch, counts, .. }) = verdict.position else {
+        let Some(position @ Position { counts, .. }) = verdict.position else {
             readings.unplaced.push(Unplaced { region, at, until: at, mark });
             return (open, readings);
         };
-        let is_apart = verdict.limit().enforcement == Enforcement::UnlimitedApart;
-        let stream = Stream { region, epoch, is_apart };
+        let stream = Stream::of(verdict, region, position);
         let from = Counts { used: counts.used.saturating_sub(verdict.cost), ..counts };
         let known = verdict.window_total.saturating_sub(verdict.cost);
         let through = Some((counts.used, at));

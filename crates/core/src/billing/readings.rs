@@ -215,7 +215,8 @@ fn join_equal_runs(runs: &mut Vec<Run>) {
     runs.dedup_by(|next, run| {
         let is_same = continues(&run.mark, &next.mark);
         if is_same {
-            run.from.refunded = run.from.refunded.max(run.from.used.saturating_sub(next.from.net()));
+            run.from.refunded =
+                run.from.refunded.max(run.from.used.saturating_sub(next.from.net()));
             run.through = run.through.max(next.through.or(Some((next.from.used, next.at))));
         } else if next.mark.terms.is_none() {
             next.mark.terms.clone_from(&run.mark.terms);

@@ -42,7 +42,7 @@ pub struct FreeCharge {
 impl FreeCharge {
     fn new(limit: &Limit, key: Key, window_id: WindowId, cost: u64) -> Option<Self> {
         let (quota, capacity) = (limit.quota, limit.ceiling());
-        (limit.billed && !limit.free_statuses.is_empty() && cost > 0).then(|| Self {
+        (!limit.free_statuses.is_empty() && cost > 0).then(|| Self {
             charge: LimitCharge { key, window_id, cost, quota, capacity, slot: 0 },
             statuses: limit.free_statuses.to_vec(),
         })

@@ -19,7 +19,7 @@ use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{Decision, LimitVerdict},
-    ids::{Caller, Key, LimitId, StoreEpoch},
+    ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     node_tables::{FairTable, Standing},
     policy::{Algorithm, Limit, PolicySet, attribute},
     store::StoreShard,
@@ -416,6 +416,19 @@ impl NameCache {
             window.kept_until(window.end(period.window_id)),
         );
         self.insert(name_key(&caller.policy.id, caller.id), history, Latest::default());
+    }
+
+    /// [Backdates](tidegate_core::billing::Readings::backdate) a refund, if the caller's plan has changed since its charge.
+    pub(crate) fn observe_refund(&self, refund: &Decision, region: RegionNumber, max_units: u64) {
+        for verdict in refund.limits.iter().filter(|it| it.limit().allows_overage()) {
+            let caller = verdict.caller.without_anchor();
+            let mut history = self.cached(caller);
+            let readings = history.readings.get_mut(&Period::of(verdict));
+            if readings.is_some_and(|readings| readings.backdate(verdict, region, max_units)) {
+                let latest = Latest { is_known: true, ..Latest::default() };
+                self.insert(name_key(&verdict.policy.id, caller), history, latest);
+            }
+        }
     }
 
     /// Whether the store may lack a request's profile. `longest` is the verdict with the longest window.

@@ -48,7 +48,9 @@ pub struct CreditOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CreditError {
     /// The limit does not apply to the caller.
-    #[error("this caller is unlimited, and needs no credit")]
+    #[error(
+        "this caller is unlimited now. To forgive overage from an earlier plan, give it a quota with an override while you grant the credit"
+    )]
     Unlimited,
     /// The caller's quota is 0.
     #[error(

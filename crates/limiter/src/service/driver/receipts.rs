@@ -72,6 +72,8 @@ impl Limiter {
         let (policies, now) = (self.policies(), inner.clock.now());
         let first = inner.engine.redeem(&policies, now, &receipt, status, inner.idempotency_ttl);
         let response = self.run_update("refund", first).await?;
+        // The region's other nodes may be refunding such requests too, and their units cannot be told apart.
+        inner.callers.names.observe_refund(&response.decision, inner.region, u64::MAX);
         Ok(RefundOutcome { charged: response.charged, degraded: response.decision.degraded })
     }
 }

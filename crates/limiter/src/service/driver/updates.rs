@@ -77,9 +77,18 @@ impl Limiter {
                 SettleError::TooLarge { unit: unit.cloned(), max }
             })?;
         }
+        let unused = reservation
+            .charged
+            .iter()
+            .filter(|_| is_final)
+            .map(|charge| charge.cost.saturating_sub(actual.get(charge.slot)));
+        let unused = unused.max().unwrap_or(0);
         let first =
             inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
         let response = self.run_update("settle", first).await?;
+        if unused > 0 {
+            inner.callers.names.observe_refund(&response.decision, inner.region, unused);
+        }
         self.record_callers(&response.decision, &[], false, inner.clock.now());
         Ok(response)
     }
