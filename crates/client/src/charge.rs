@@ -2,8 +2,15 @@
 
 use std::sync::OnceLock;
 
-use crate::backlog::UnsentCheck;
+use bytes::Bytes;
 use serde::{Serialize, Serializer};
+
+/// A check that failed open, and that no node can have started.
+#[derive(Debug)]
+pub(crate) struct UnsentCheck {
+    pub(crate) body: Bytes,
+    pub(crate) units: u64,
+}
 
 /// The caller and the costs of a check, a reservation or a report.
 ///

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use hyper::StatusCode;
 use serde::Deserialize;
 use tokio::{
@@ -14,6 +13,7 @@ use tokio::{
 
 use crate::{
     call::Call,
+    charge::UnsentCheck,
     error::{Error, Problem},
     nodes::Nodes,
     sync::{Mutex, lock},
@@ -32,13 +32,6 @@ const MAX_IN_FLIGHT: usize = 4;
 
 /// A client's undelivered checks. When it is dropped, its task still delivers for as long as `close` would.
 pub(crate) struct Backlog(Arc<Courier>);
-
-/// A check that failed open, and that no node can have started.
-#[derive(Debug)]
-pub(crate) struct UnsentCheck {
-    pub(crate) body: Bytes,
-    pub(crate) units: u64,
-}
 
 struct Courier {
     nodes: Arc<Nodes>,

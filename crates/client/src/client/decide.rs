@@ -10,9 +10,9 @@ use tracing::{Instrument as _, field::Empty, info_span};
 use super::{Client, ClientParts};
 use crate::{
     admission::{Admission, DecisionSource, OnFailure, Outcome},
-    backlog::{LeftOut, UnsentCheck},
+    backlog::LeftOut,
     call::{Attempt, Call, ReserveOptions},
-    charge::Charge,
+    charge::{Charge, UnsentCheck},
     error::Error,
     random::random,
     reservation::{NodeHold, Reservation},

@@ -4,7 +4,7 @@ use std::{sync::OnceLock, thread};
 
 use hyper::StatusCode;
 
-use crate::{admission::Admission, backlog::UnsentCheck, client::Client};
+use crate::{admission::Admission, charge::UnsentCheck, client::Client};
 
 /// One request's charge. When it is dropped, it refunds a free request, or delivers a check that failed open.
 pub(super) struct Bill<'a> {

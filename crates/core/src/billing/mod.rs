@@ -24,7 +24,7 @@ use crate::{
     time::{Anchor, WindowId},
 };
 
-pub use open_run::{OpenRun, Position};
+pub use open_run::OpenRun;
 pub use readings::Readings;
 pub use split::{Part, PartSource, StreamCounts};
 

@@ -7,23 +7,12 @@ use super::{
     readings::{Run, Unplaced},
 };
 use crate::{
-    check::LimitVerdict,
-    gcounter::{Counts, EpochTag},
+    check::{LimitVerdict, Position},
+    gcounter::Counts,
     ids::RegionNumber,
     policy::Enforcement,
     time::ClusterTime,
 };
-
-/// Where a check has left its region's count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
-    /// The store's epoch.
-    pub epoch: EpochTag,
-    /// The counts of that epoch.
-    pub counts: Counts,
-    /// When the node got the reply.
-    pub at: ClusterTime,
-}
 
 /// A run that needs no further reading until the terms, the day or the epoch change.
 #[derive(Debug, Clone, Copy)]

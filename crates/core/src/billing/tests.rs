@@ -7,7 +7,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus};
 
 use super::{readings::MAX_CHANGES, *};
 use crate::{
-    check::LimitVerdict,
+    check::{LimitVerdict, Position},
     gcounter::Counts,
     ids::Caller,
     policy::{Policy, PolicySet},

@@ -4,12 +4,11 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::{receipt::Receipt, reservation::Reservation};
 use crate::{
-    billing::Position,
-    gcounter::Counts,
+    gcounter::{Counts, EpochTag},
     ids::{Caller, Key, RegionName},
     policy::{Algorithm, Limit, OnStoreFailure, Policy},
     store::Entries,
-    time::{Anchor, Micros, Window, WindowId},
+    time::{Anchor, ClusterTime, Micros, Window, WindowId},
 };
 
 /// The longest retry delay of a denial that may end as soon as the store is back.
@@ -267,6 +266,17 @@ impl LimitVerdict {
     pub fn window_length(&self) -> Micros {
         self.window().length_of(self.window_id)
     }
+}
+
+/// Where a check has left its region's count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    /// The store's epoch.
+    pub epoch: EpochTag,
+    /// The counts of that epoch.
+    pub counts: Counts,
+    /// When the node got the reply.
+    pub at: ClusterTime,
 }
 
 /// The result of a check.

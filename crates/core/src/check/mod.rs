@@ -4,7 +4,8 @@
 pub use crate::policy::MAX_WAIT;
 pub(crate) use decision::MAX_OUTAGE_RETRY_AFTER;
 pub use decision::{
-    AllocationUsage, Decision, LimitVerdict, Reason, RecordUsage, RegionalUsage, UnitsElsewhere,
+    AllocationUsage, Decision, LimitVerdict, Position, Reason, RecordUsage, RegionalUsage,
+    UnitsElsewhere,
 };
 pub use delivery::MAX_DELIVERED_CHECKS;
 pub use descriptors::{

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     algorithm::LimitStatus,
-    billing::Position,
+    check::Position,
     clock::StoreClockOffset,
     ids::{Caller, Key},
     policy::{Algorithm, Attributes, Limit, OnStoreFailure, Policy, PolicySet, Scope},

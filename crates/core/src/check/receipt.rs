@@ -2,15 +2,16 @@
 
 use alloc::{
     string::{String, ToString as _},
+    sync::Arc,
     vec::Vec,
 };
 
 use bincode::{Decode, Encode};
 
-use super::{CheckLimits, Decision, LimitCharge, signature};
+use super::{CheckLimits, Decision, LimitCharge, MatchedLimit, signature};
 use crate::{
     ids::{Key, RegionNumber, Secret},
-    policy::{Limit, StatusPattern},
+    policy::{Limit, PolicySet, StatusPattern},
     time::{ClusterTime, Micros, WindowId},
 };
 
@@ -86,6 +87,19 @@ impl Receipt {
         let mut token: String = statuses.iter().map(|status| status.to_string() + ".").collect();
         token.push_str(&signature::sign(secret, (VERSION, self)));
         token
+    }
+
+    /// The limits of its charges that allowed overage, with the quotas that they had.
+    pub fn limits_with_overage(&self, policies: &PolicySet) -> Vec<MatchedLimit> {
+        let limits = self.charges.iter().filter_map(|FreeCharge { charge, .. }| {
+            let (policy, index) =
+                policies.find(charge.key.limit, charge.quota, Some(charge.capacity))?;
+            let (policy, index) = policy.as_reserved(index, charge.quota, charge.capacity);
+            let limit = Some(policy.limit(index)).filter(|limit| limit.allows_overage())?;
+            let policy = Arc::new(policy.derive([limit.clone()].into()));
+            Some(MatchedLimit { policy, caller: charge.key.caller, cost: 1 })
+        });
+        limits.collect()
     }
 
     /// Decodes a token, if it was made with this secret.

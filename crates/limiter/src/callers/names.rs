@@ -419,8 +419,13 @@ impl NameCache {
     }
 
     /// [Backdates](tidegate_core::billing::Readings::backdate) a refund, if the caller's plan has changed since its charge.
-    pub(crate) fn observe_refund(&self, refund: &Decision, region: RegionNumber, max_units: u64) {
-        for verdict in refund.limits.iter().filter(|it| it.limit().allows_overage()) {
+    pub(crate) fn observe_refund(
+        &self,
+        after: &[LimitVerdict],
+        region: RegionNumber,
+        max_units: u64,
+    ) {
+        for verdict in after.iter().filter(|it| it.limit().allows_overage()) {
             let caller = verdict.caller.without_anchor();
             let mut history = self.cached(caller);
             let readings = history.readings.get_mut(&Period::of(verdict));

@@ -72,8 +72,17 @@ impl Limiter {
         let (policies, now) = (self.policies(), inner.clock.now());
         let first = inner.engine.redeem(&policies, now, &receipt, status, inner.idempotency_ttl);
         let response = self.run_update("refund", first).await?;
-        // The region's other nodes may be refunding such requests too, and their units cannot be told apart.
-        inner.callers.names.observe_refund(&response.decision, inner.region, u64::MAX);
+
+        // A refund's reply lacks the counts, which only a caller whose plan has changed needs.
+        let names = &inner.callers.names;
+        let mut changed = receipt.limits_with_overage(&policies);
+        changed.retain(|limit| names.cached(limit.caller.without_anchor()).has_several_terms());
+        if !changed.is_empty()
+            && let Ok(verdicts) = self.peek(&changed).await
+        {
+            // The region's other nodes may be refunding such requests too, and their units cannot be told apart.
+            names.observe_refund(&verdicts, inner.region, u64::MAX);
+        }
         Ok(RefundOutcome { charged: response.charged, degraded: response.decision.degraded })
     }
 }

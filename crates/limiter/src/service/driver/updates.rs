@@ -87,7 +87,7 @@ impl Limiter {
             inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
         let response = self.run_update("settle", first).await?;
         if unused > 0 {
-            inner.callers.names.observe_refund(&response.decision, inner.region, unused);
+            inner.callers.names.observe_refund(&response.decision.limits, inner.region, unused);
         }
         self.record_callers(&response.decision, &[], false, inner.clock.now());
         Ok(response)

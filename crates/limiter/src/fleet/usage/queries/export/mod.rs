@@ -36,9 +36,9 @@ use crate::fleet::{
     },
 };
 
-pub use parts::{RowPart, SplitBy};
+pub use parts::SplitBy;
 pub(crate) use row::id_fingerprint;
-pub use row::{CallerQuota, ExportRow};
+pub use row::{CallerQuota, ExportRow, RowPart};
 
 mod merge;
 mod parts;

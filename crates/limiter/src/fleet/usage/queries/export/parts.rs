@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tidegate_core::{
     billing::Part,
     ids::RegionNumber,
     policy::{Limit, Policy},
 };
 
-use super::ExportRow;
+use super::{ExportRow, RowPart};
 use crate::callers::{UsageSource, date_of};
 
 /// How to split each caller's row.
@@ -21,17 +21,6 @@ pub enum SplitBy {
     Day,
     /// One row for each tier with usage.
     Tier,
-}
-
-/// The fields that only a part of a row has.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RowPart {
-    /// How the usage came into the count. Present only with `by`.
-    pub part_source: UsageSource,
-    /// The date in the limit's time zone, such as `2027-03-17`. Present only with `by=day`, and if the day is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub day: Option<String>,
 }
 
 impl SplitBy {

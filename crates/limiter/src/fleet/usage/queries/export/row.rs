@@ -8,7 +8,7 @@ use tidegate_core::{
     policy::Policy,
 };
 
-use super::RowPart;
+use crate::callers::UsageSource;
 use crate::callers::{CallerId, UtcTime};
 
 /// A caller's quota.
@@ -20,6 +20,17 @@ pub enum CallerQuota {
     /// Units per window.
     #[serde(untagged)]
     Units(u64),
+}
+
+/// The fields that only a part of a row has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RowPart {
+    /// How the usage came into the count. Present only with `by`.
+    pub part_source: UsageSource,
+    /// The date in the limit's time zone, such as `2027-03-17`. Present only with `by=day`, and if the day is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub day: Option<String>,
 }
 
 // The derive macro does not support `untagged` on a single variant.
