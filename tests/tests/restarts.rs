@@ -122,7 +122,8 @@ impl Region {
         let output =
             command(self.cluster.node(node), "export --window previous --format csv").await;
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stdout).trim_end().ends_with(",true")
+        // The last column is `overage`.
+        String::from_utf8_lossy(&output.stdout).rsplit(',').nth(1) == Some("true")
     }
 
     /// Checks that a window after the crash can become final again.

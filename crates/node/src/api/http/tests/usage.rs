@@ -35,7 +35,7 @@ async fn reports_usage_by_policy_limit_and_region() {
     let hourly = concat!(
         r#"{"name":"hourly","quota":5000,"window_ms":3600000,"window_id":480211,"#,
         r#""algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
-        r#""used":813,"remaining":4187,"reset_after_ms":123000,"#,
+        r#""allowed":true,"retry_after_ms":null,"used":813,"remaining":4187,"reset_after_ms":123000,"#,
         r#""regions":{"eu":{"used":505,"refunded":5,"staleness_ms":0},"#,
         r#""us":{"used":313,"refunded":0,"staleness_ms":140},"#,
         r#""ap":{"used":0,"refunded":0,"staleness_ms":null}},"#,
