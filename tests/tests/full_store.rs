@@ -397,8 +397,9 @@ async fn a_busy_customers_idempotency_keys_expire_early_and_no_others() {
         assert!(decision["allowed"] == true, "{decision}");
         decision["remaining"].clone()
     };
+    // The key of a write-back that the checkpoint has saved lasts a day.
     let kept_for_an_hour =
-        async || key_ttls(redis).await.iter().filter(|ttl| **ttl > 3_400).count();
+        async || key_ttls(redis).await.iter().filter(|ttl| (3_401..=3_600).contains(*ttl)).count();
     send("first", "busy").await;
     // Redis's own buffers can take so small a server into its last tenth.
     assert_eq!(admitted(node, &[("subscriber", "quiet")], 1).await, 1);
