@@ -14,7 +14,7 @@ use toml::{
 
 use super::{
     diagnostics::Source,
-    nesting::{self, MAX_DEPTH, too_deep},
+    nesting::{self, MAX_DEPTH, too_deep, too_large},
     tables::FileTable,
 };
 use crate::PolicyError;
@@ -56,6 +56,13 @@ fn parse<'a>(
     part: &'a str,
     offset: usize,
 ) -> Result<Spanned<DeTable<'a>>, PolicyError> {
+    if let Some(at) = too_large(part) {
+        let message = format!(
+            "too many values to parse within a node's memory: write each override as its own {OVERRIDE_HEADER} table, \
+             or keep them in a customer directory"
+        );
+        return Err(PolicyError::at(source.line_at(offset + at), message));
+    }
     DeTable::parse(part).map_err(|error| {
         let line = source.line_at(offset + error.span().unwrap_or_default().start);
         PolicyError::at(line, format!("not TOML: {}", error.message().replace('\n', " ")))
@@ -127,6 +134,16 @@ mod tests {
 
     const POLICY: &str =
         "[[policy]]\nname = 'p'\nkey = []\nlimit = [{ name = 'l', quota = 1, window = '1s' }]\n";
+
+    #[test]
+    fn text_whose_tree_would_exhaust_memory_is_rejected_unparsed() {
+        let inline = "{match.a='x',quota.l=2},\n".repeat(200_000);
+        for text in [format!("override = [{inline}]"), format!("a = [{}]", "1,".repeat(4 << 20))] {
+            let error = format!("{:?}", PolicySet::parse(&format!("{POLICY}{text}")).unwrap_err());
+            assert!(error.contains("too many values to parse"), "{error}");
+        }
+    }
+
     const SECTIONS: &[&str] = &[
         "[[policy.override]]\nmatch.a = 'x'\nquota.l = 2\n",
         "  [[policy.override]] \r\nmatch = { a = 'é' }\r\nquota = { l = 3 } # ]\r\n",

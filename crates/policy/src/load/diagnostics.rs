@@ -13,6 +13,7 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
+use super::nesting::too_large;
 use crate::{
     PolicyError,
     error::{ErrorList, QuotedText},
@@ -129,7 +130,9 @@ impl<'a> Source<'a> {
     /// Parses the text again, so that valid files pay nothing for locations.
     fn locations(&self, spans: impl IntoIterator<Item = Range<usize>>) -> Locations {
         let mut locations = spans.into_iter().map(|span| (span, String::new())).collect();
-        if let Ok(root) = DeTable::parse(self.text) {
+        if too_large(self.text).is_none()
+            && let Ok(root) = DeTable::parse(self.text)
+        {
             locate_fields(root.get_ref(), "", "field", &mut locations);
         }
         locations

@@ -1,4 +1,4 @@
-//! Follows the nesting of TOML before it is parsed, to find its headers and to detect excessive depth.
+//! Follows the nesting of TOML before it is parsed, to find its headers and to detect excessive depth or size.
 //!
 //! The parser limits bracket depth and dotted keys separately, but not in combination. A few kilobytes can produce a
 //! tree so deep that dropping it overflows the stack.
@@ -7,6 +7,12 @@ use alloc::vec::Vec;
 
 /// The deepest that one statement may nest, counted in brackets and dots.
 pub(super) const MAX_DEPTH: usize = 64;
+
+/// Two thirds of the memory that a node should have, and enough for one policy with 100,000 inline overrides.
+const MAX_TREE_BYTES: usize = 480 << 20;
+/// The parser's memory for each table, and for each other value.
+const TABLE_BYTES: usize = 1_300;
+const ITEM_BYTES: usize = 250;
 
 /// Where `text` nests deeper than 64 levels, if it does. For text that is not TOML either result is possible.
 pub fn too_deep(text: &str) -> Option<usize> {
@@ -50,6 +56,26 @@ pub fn too_deep(text: &str) -> Option<usize> {
             _ => {}
         }
         if depth > MAX_DEPTH {
+            return Some(at);
+        }
+        at += 1;
+    }
+    None
+}
+
+/// Where the parser's tree of `text` would outgrow [`MAX_TREE_BYTES`], if it would.
+pub(super) fn too_large(text: &str) -> Option<usize> {
+    let bytes = text.as_bytes();
+    let (mut at, mut size) = (0, 0);
+    while let Some(byte) = bytes.get(at) {
+        match byte {
+            b'#' => at = line_end(bytes, at),
+            b'"' | b'\'' => at = string_end(bytes, at) - 1,
+            b'{' | b'.' => size += TABLE_BYTES,
+            b'[' | b',' | b'=' => size += ITEM_BYTES,
+            _ => {}
+        }
+        if size > MAX_TREE_BYTES {
             return Some(at);
         }
         at += 1;
