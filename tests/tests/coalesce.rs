@@ -187,3 +187,25 @@ async fn queued_checks_fall_back_when_store_fails() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_batch_of_one_caller_is_decided_in_order_and_in_few_calls() {
+    let region = region(1, POLICIES).await;
+    let costs: Vec<u64> = (0..1_000).map(|index| [1, 1, 7][index % 3]).collect();
+    let checks = costs.iter().map(|cost| json!({ "attributes": { "api_key": "k" }, "cost": cost }));
+    let body = json!({ "checks": checks.collect::<Vec<_>>() }).to_string();
+
+    let (node, redis) = (region.node("eu-0"), region.redis("eu"));
+    redis.command::<()>(&["CONFIG", "RESETSTAT"]).await.unwrap();
+    let response = node.request(Method::POST, "/v1/check/batch", &[], body).await.json();
+    let stats: String = redis.command(&["INFO", "commandstats"]).await.unwrap();
+
+    let mut left = 1_000;
+    for (cost, result) in costs.into_iter().zip(response["results"].as_array().unwrap()) {
+        assert!(result["allowed"] == (cost <= left) && result["degraded"] == false, "{result}");
+        left -= if cost <= left { cost } else { 0 };
+    }
+    let calls = stats.split_once("cmdstat_evalsha:calls=").unwrap().1.split(',').next().unwrap();
+    assert!(left == 0 && calls.parse::<u32>().unwrap() <= 150, "{calls}");
+    region.stop().await;
+}

@@ -6,7 +6,7 @@
 use std::{fmt, sync::Arc};
 
 use tidegate_core::{
-    ids::StoreEpoch,
+    ids::{Key, StoreEpoch},
     store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
     store_guard::{CallTerms, Flow, SchedulerStatus, StoreFailure},
     time::{Micros, StoreTime},
@@ -69,9 +69,9 @@ impl Store {
         }
     }
 
-    /// Whether all of a command's records are in one shard, so that it needs no two-phase commit.
-    pub fn is_single_shard(&self, command: &StoreCommand) -> bool {
-        self.redis().is_none_or(|redis| redis.store_shard_of(command).is_some())
+    /// Whether these records are all in one shard, so that one call can apply a command to them.
+    pub fn is_one_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
+        self.redis().is_none_or(|redis| redis.is_one_shard(keys))
     }
 
     /// The time that the store is allowed for a call: `store.timeout`, or zero for the memory store.

@@ -250,6 +250,11 @@ impl CheckLimits {
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.planned.iter().map(|plan| &plan.key)
     }
+
+    /// Whether a denial can start a ban.
+    pub fn can_ban(&self) -> bool {
+        self.planned.iter().any(|plan| plan.limit().ban.is_some())
+    }
 }
 
 /// Collects the limits of one subject.

@@ -29,6 +29,7 @@ pub use hold::{Hold, HoldStatus, HoldTerms, Holds, LAPSED_RETENTION, MAX_ENDED_H
 pub use idempotency::{
     Idempotency, IdempotencyEntry, IdempotencyRecord, Progress, ProgressChange, SavedOutcome,
 };
+pub use in_turn::ChargesInTurn;
 pub use merge::Merge;
 pub use record::{PageRequest, Record, RecordPage};
 pub use shard_state::{RECOVERY_TIMEOUT, Recovery, ShardCall, ShardChange, ShardReply, ShardState};
@@ -48,6 +49,7 @@ mod hold;
 #[cfg(test)]
 mod hold_tests;
 mod idempotency;
+mod in_turn;
 mod merge;
 #[cfg(test)]
 mod meter_tests;

@@ -577,7 +577,7 @@ impl TwoPhaseCommit {
 
 /// A charge that never passes, on the same server as `key`. It turns a command into a dry run: the server evaluates the
 /// other charges exactly as if an exhausted limit of its own had denied the request.
-fn veto(key: Key) -> Operation {
+pub(super) fn veto(key: Key) -> Operation {
     // A separate record, which is never written, keeps the command on the Redis script's fast path.
     let key = Key { limit: LimitId(0), ..key };
     let op_kind = OpKind::Charge { cost: 1, hold: None };
@@ -606,7 +606,7 @@ fn deny(response: &mut StoreReply, replies: impl Iterator<Item = (usize, Operati
 }
 
 /// Subtracts a charge that is about to be rolled back from a reply.
-fn without(mut reply: OperationReply, taken: u64) -> OperationReply {
+pub(super) fn without(mut reply: OperationReply, taken: u64) -> OperationReply {
     reply.counts.used = reply.counts.used.saturating_sub(taken).max(reply.counts.refunded);
     if let Some(status) = &mut reply.status {
         status.used = status.used.saturating_sub(taken);

@@ -1,6 +1,7 @@
 //! Schedules the checks in a batch.
 //!
-//! Checks that share a caller run sequentially, as if sent one by one. All others run concurrently.
+//! Checks that share a caller are decided as if sent one by one. Those with the very same callers form a *pipeline*: they
+//! are sent together, and the store keeps their order. Any others that share one wait for each other.
 
 use std::{
     future::{Future, poll_fn},
@@ -13,7 +14,9 @@ use hashbrown::HashMap;
 use tidegate_core::ids::Caller;
 
 /// Maximum in-flight checks per batch.
-const MAX_IN_FLIGHT: usize = 64;
+pub(super) const MAX_IN_FLIGHT: usize = 64;
+/// Maximum checks in a pipeline, which is about what one call to Redis holds.
+const MAX_PIPELINE: usize = 32;
 /// Yield to other tasks after this many checks that completed without waiting.
 pub(super) const CHECKS_PER_YIELD: usize = 128;
 /// Matching steps per unit of Tokio's cooperative budget. A task gets 128 units per poll.
@@ -28,10 +31,37 @@ pub(super) async fn yield_for_steps(steps: u64) {
     }
 }
 
+/// Groups checks into pipelines, in the order of their first checks. `callers` has those that each one charges.
+pub(super) fn pipelines(
+    callers: &[Vec<Caller>],
+    may_share: impl Fn(usize) -> bool,
+) -> Vec<Vec<usize>> {
+    let mut latest: HashMap<Caller, usize> = HashMap::with_capacity(callers.len());
+    let mut pipelines: Vec<Vec<usize>> = Vec::with_capacity(callers.len());
+    for (index, own) in callers.iter().enumerate() {
+        let previous = own.first().and_then(|caller| latest.get(caller).copied());
+        let can_join = |at: &usize| {
+            let checks = &pipelines[*at];
+            checks.len() < MAX_PIPELINE
+                && callers[checks[0]] == *own
+                && own.iter().all(|caller| latest.get(caller) == Some(at))
+                && may_share(checks[0])
+                && may_share(index)
+        };
+        if let Some(at) = previous.filter(can_join) {
+            pipelines[at].push(index);
+        } else {
+            latest.extend(own.iter().map(|caller| (*caller, pipelines.len())));
+            pipelines.push(vec![index]);
+        }
+    }
+    pipelines
+}
+
 /// Runs checks and returns their results in order. `check` runs the check at an index, and `callers` has those that each
 /// one charges.
 pub(super) async fn run_in_order<T, F: Future<Output = T>>(
-    callers: &[Vec<Caller>],
+    callers: &[&[Caller]],
     check: impl Fn(usize) -> F,
 ) -> Vec<T> {
     let mut results = Vec::with_capacity(callers.len());
@@ -103,12 +133,12 @@ struct Dependencies {
 
 impl BatchOrder {
     /// The order of checks, given the callers of each.
-    fn new(callers: &[Vec<Caller>]) -> Self {
+    fn new(callers: &[&[Caller]]) -> Self {
         let mut latest: HashMap<Caller, usize> = HashMap::with_capacity(callers.len());
         let mut checks: Vec<Dependencies> = Vec::with_capacity(callers.len());
         for (index, callers) in callers.iter().enumerate() {
             checks.push(Dependencies::default());
-            for &caller in callers {
+            for &caller in *callers {
                 // A check may list the same caller twice.
                 if let Some(before) = latest.insert(caller, index).filter(|before| *before != index)
                 {
@@ -184,7 +214,7 @@ mod tests {
         tokio::spawn(async move {
             let check = |index: usize| store.check(index, checks[index] == "f");
             let callers: Vec<_> = (0..checks.len()).map(callers).collect();
-            run_in_order(&callers, check).await
+            run_in_order(&callers.iter().map(Vec::as_slice).collect::<Vec<_>>(), check).await
         })
     }
 
@@ -205,6 +235,14 @@ mod tests {
         }
         assert_eq!(results.await.unwrap(), [0, 1, 2, 3, 4, 5, 6, 7]);
         assert_eq!(*store.begun.lock(), [0, 1, 2, 6, 7, 4, 3, 5]);
+    }
+
+    #[test]
+    fn pipeline_never_overtakes_a_check_that_shares_a_caller() {
+        let checks = ["a", "b", "a", "ab", "a", "ab", "ab", "", "", "x", "x"];
+        let callers = checks.map(|names| names.bytes().map(|it| Caller([it.into(), 0])).collect());
+        let found = pipelines(&callers, |index| checks[index] != "x");
+        assert_eq!(found, [&[0, 2][..], &[1], &[3], &[4], &[5, 6], &[7], &[8], &[9], &[10]]);
     }
 
     #[tokio::test]

@@ -13,8 +13,8 @@ use tidegate_core::{
 use super::{RedisStore, StoreError};
 
 impl RedisStore {
-    /// Whether a check of these records gets listed. A two-phase commit does not.
-    pub fn lists_checks_of<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
+    /// Whether these records are all in one shard. Only such a check gets listed.
+    pub fn is_one_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
         let mut shards = keys.map(|key| StoreShard::of(key.caller, self.shards.len()));
         shards.next().is_none_or(|first| shards.all(|shard| shard == first))
     }

@@ -37,6 +37,7 @@ use call::{Sender, StepCall, StepResults};
 use cluster::ClusterRouter;
 use connection::RedisEndpoint;
 use evictions::KnownEvictions;
+use in_turn::RecentDenials;
 pub use inspect::ServerFindings;
 use inspect::ServerRole;
 use ledger::CallLedger;
@@ -69,6 +70,7 @@ mod error;
 mod evictions;
 mod fast_path;
 mod heartbeat;
+mod in_turn;
 mod info;
 mod inspect;
 mod ledger;
@@ -177,6 +179,7 @@ pub struct RedisStore {
     /// The shards in which probes have found a foreign claim.
     rejections: Mutex<BTreeMap<StoreShard, StoreError>>,
     suspects: Suspects,
+    denials: RecentDenials,
     topology: Topology,
     shards: Box<[RedisShard]>,
     pub(super) protected: ProtectedGroups,
@@ -280,6 +283,7 @@ impl RedisStore {
             settings,
             rejections: Mutex::default(),
             suspects: Suspects::default(),
+            denials: RecentDenials::default(),
             node: rand::random(),
             has_worked: AtomicBool::new(false),
             access: Access::Node,
@@ -319,7 +323,7 @@ impl RedisStore {
     pub(super) async fn call(&self, command: &StoreCommand, terms: CallTerms) -> CallStatus {
         match self.store_shard_of(command) {
             Some(shard) => self.schedule(shard, command, terms).await,
-            None => CallStatus::Finished(Box::pin(self.apply_two_phase(command, terms)).await),
+            None => CallStatus::Finished(Box::pin(self.apply_across_shards(command, terms)).await),
         }
     }
 

@@ -93,7 +93,10 @@ impl RedisStore {
     }
 
     /// Sends each command to its shard's server, concurrently. Returns the responses; `None` for a failed call.
-    async fn apply_to_each(&self, commands: &[(Key, StoreCommand)]) -> Vec<Option<StoreReply>> {
+    pub(super) async fn apply_to_each(
+        &self,
+        commands: &[(Key, StoreCommand)],
+    ) -> Vec<Option<StoreReply>> {
         // Confirmations and rollbacks are needed even if the client has stopped waiting.
         let by = self.clock.now() + self.timeout().times(2);
         let terms = CallTerms {

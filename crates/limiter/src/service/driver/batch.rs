@@ -1,13 +1,17 @@
 //! Batches: all checks are matched before any is charged, and those of one caller run in order.
 
+use std::sync::OnceLock;
+
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{CheckLimits, CheckOptions, Decision, Purpose},
     ids::Secret,
     policy::{CheckBudget, PolicySet},
+    store_guard::Flow,
 };
 use tidegate_store::Store;
-use tokio::task::yield_now;
+use tokio::{sync::Semaphore, task::yield_now};
 
 use super::{
     Limiter,
@@ -81,7 +85,7 @@ impl Limiter {
         results
     }
 
-    /// Decides the checks of different callers concurrently.
+    /// Decides the checks of different callers concurrently, and pipelines those of one caller.
     async fn run_concurrently(
         &self,
         requests: &[CheckRequest<'_>],
@@ -95,11 +99,18 @@ impl Limiter {
             callers
         };
         let callers: Vec<_> = limits.iter().map(keys).collect();
-        let (limits, shed) = (&Mutex::new(limits), &ShedFlows::default());
-        let check = |index: usize| async move {
-            self.0.turnstile.pass(1).await;
-            let matched = limits.lock()[index].take().zip(Some(version));
+        // Redis keeps the order only within a shard, and a ban begins only after the denial's reply.
+        let may_share = |index: usize| {
+            let is_plain = |it: &CheckLimits| !it.can_ban() && self.0.store.is_one_shard(it.keys());
+            limits[index].as_ref().is_some_and(is_plain)
+        };
+        let pipelines = batch::pipelines(&callers, may_share);
+        let callers: Vec<_> = pipelines.iter().map(|checks| &callers[checks[0]][..]).collect();
 
+        let (limits, shed) = (&Mutex::new(limits), &ShedFlows::default());
+        let in_flight = &Semaphore::new(batch::MAX_IN_FLIGHT);
+        let check = async |index: usize, pipeline: Option<&OnceLock<Flow>>| {
+            let matched = limits.lock()[index].take().zip(Some(version));
             let request = &requests[index];
             let (span, subject, options) =
                 (request.begin_span(), request.subject(), self.options_of(request));
@@ -107,10 +118,25 @@ impl Limiter {
                 self.incoming(self.0.clock.now(), request, &subject, &options, span.as_ref());
             // A batch has one response, so its checks never wait.
             let waiting = if request.may_wait { Waiting::Skipped } else { Waiting::Refused };
-            let mut check = IncomingCheck { waiting, shed: Some(shed), ..check };
-            Ok(self.run_check(&mut check, matched).await?.decision)
+            let mut check = IncomingCheck { waiting, shed: Some(shed), pipeline, ..check };
+            (index, self.run_check(&mut check, matched).await.map(|it| it.decision))
         };
-        batch::run_in_order(&callers, check).await
+        let (check, pipelines) = (&check, &pipelines);
+        let run = |at: usize| async move {
+            let checks = &pipelines[at];
+            let _permits = in_flight.acquire_many(checks.len() as u32).await;
+            self.0.turnstile.pass(checks.len()).await;
+            if let [only] = checks[..] {
+                return vec![check(only, None).await];
+            }
+            let flow = OnceLock::new();
+            join_all(checks.iter().map(|index| check(*index, Some(&flow)))).await
+        };
+
+        let mut results: Vec<_> =
+            batch::run_in_order(&callers, run).await.into_iter().flatten().collect();
+        results.sort_unstable_by_key(|(index, _)| *index);
+        results.into_iter().map(|(_, result)| result).collect()
     }
 }
 

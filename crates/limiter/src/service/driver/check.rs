@@ -2,6 +2,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
+    sync::OnceLock,
     time::Duration,
 };
 
@@ -9,7 +10,7 @@ use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose},
     engine::{CheckPlan, Completion},
     store::{StoreCommand, StoreReply},
-    store_guard::StoreFailure,
+    store_guard::{Flow, StoreFailure},
     time::MonoTime,
 };
 use tidegate_store::{MemoryStore, Store, StoreError};
@@ -208,6 +209,8 @@ pub(super) struct IncomingCheck<'a> {
     pub(super) waiting: Waiting,
     /// The flows in which it is shed without a call, if it shares such a list with other checks.
     pub(super) shed: Option<&'a ShedFlows>,
+    /// The flow of its [pipeline](crate::service::batch), whose checks must stay in one queue.
+    pub(super) pipeline: Option<&'a OnceLock<Flow>>,
     /// When its result was recorded.
     pub(super) ended: Option<MonoTime>,
 }
@@ -231,6 +234,7 @@ impl<'a> IncomingCheck<'a> {
             request: None,
             waiting: Waiting::Skipped,
             shed: None,
+            pipeline: None,
             ended: None,
         }
     }

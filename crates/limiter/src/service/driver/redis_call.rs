@@ -52,7 +52,9 @@ impl RedisCall {
         mut pending: PendingCheck,
     ) -> Progress<EndedCall> {
         let inner = &limiter.0;
-        let flow = *self.flow.get_or_insert_with(|| inner.known_callers.classify(&command));
+        let classify = || inner.known_callers.classify(&command);
+        let shared = || check.pipeline.map_or_else(classify, |flow| *flow.get_or_init(classify));
+        let flow = *self.flow.get_or_insert_with(shared);
         if check.shed.is_some_and(|shed| shed.lock().contains(&flow)) {
             return Progress::Next(inner.fail(pending, StoreFailure::Overload.into()));
         }
@@ -105,7 +107,8 @@ impl RedisCall {
         terms: CallTerms,
     ) -> Option<CallEnd> {
         let coalesces = check.purpose == Purpose::Charge
-            && inner.store.is_single_shard(&command)
+            && check.pipeline.is_none()
+            && inner.store.is_one_shard(command.operations.iter().map(|it| &it.key))
             && can_coalesce(&command);
         let role = if coalesces {
             coalesce::join(inner, self.policies, command, pending, terms)

@@ -85,7 +85,7 @@ impl Limiter {
         let Some(limits) = limits.ok().filter(is_at_risk) else { return Charging::All };
 
         let was_charged = match &*inner.store {
-            Store::Redis(redis) if redis.lists_checks_of(limits.keys()) => {
+            Store::Redis(redis) if redis.is_one_shard(limits.keys()) => {
                 time::sleep(inner.deadline.min(MAX_SETTLING_TIME)).await;
                 inner.charged_checks.contains(redis, id).await
             }
