@@ -183,7 +183,7 @@ class Node(Server):
     A node on Redis without `settings` is the only one of its cluster.
     """
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None, seconds=10, tables="", source=None, scheme="http"):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None, seconds=10, tables="", source=None, scheme="http", wrapper=()):
         self.scheme = scheme
         http, self.admin = free_port(), free_port()
         store = self.store(redis, http) if redis else store
@@ -198,7 +198,7 @@ class Node(Server):
             f"policies = {origin}\n{settings}"
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n{store}{tables}'
         )
-        super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log, seconds=seconds)
+        super().__init__(core, http, *wrapper, tidegate, "serve", "--config", config, *flags, log=log, seconds=seconds)
         wait_until("a node is ready", lambda: self.get("/readyz"), seconds=seconds)
 
     @staticmethod

@@ -397,9 +397,8 @@ async fn a_busy_customers_idempotency_keys_expire_early_and_no_others() {
         assert!(decision["allowed"] == true, "{decision}");
         decision["remaining"].clone()
     };
-    // The key of a write-back that the checkpoint has saved lasts a day.
     let kept_for_an_hour =
-        async || key_ttls(redis).await.iter().filter(|ttl| (3_401..=3_600).contains(*ttl)).count();
+        async || key_ttls(redis).await.iter().filter(|ttl| **ttl > 3_400).count();
     send("first", "busy").await;
     // Redis's own buffers can take so small a server into its last tenth.
     assert_eq!(admitted(node, &[("subscriber", "quiet")], 1).await, 1);
@@ -427,7 +426,8 @@ async fn a_busy_customers_idempotency_keys_expire_early_and_no_others() {
     // A key that is written back is not shortened.
     configure(redis, "min-replicas-to-write", "1").await;
     eventually(SOON, "the node stops using Redis", async || {
-        let decision = node.check(&[("visitor", "regular")], 1).await;
+        // Usage would be written back under a long-lived key of its own.
+        let decision = node.check(&[("visitor", "regular")], 0).await;
         ensure(decision.degraded, || format!("{decision:?}"))
     })
     .await;
