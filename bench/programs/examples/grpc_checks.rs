@@ -66,7 +66,9 @@ async fn call_until(
         let mut body = vec![0];
         body.extend(u32::try_from(message.encoded_len())?.to_be_bytes());
         message.encode(&mut body)?;
-        let request = Request::post(URL).header("content-type", "application/grpc");
+        let request = Request::post(URL)
+            .header("content-type", "application/grpc")
+            .header("grpc-timeout", "10S");
         let response = sender.send_request(request.body(body.into())?).await?;
 
         let body = response.into_body().collect().await?;
