@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from harness import JSON, MINIMAL_SCRIPT, VALGRIND, Node, Redis, cluster_settings, print_table, wait_for_peers, wait_until
+from testbed import free_port
 
 CALLERS = 96
 # The script calls that carry one step of a round's requests.
@@ -170,13 +171,18 @@ def new_callers(limit="month"):
 class Profiler(ExitStack):
     """Runs the named regions. The Redis of the first one counts its instructions."""
 
-    def start(self, program, names):
+    def start(self, program, names, is_cluster=False):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="tidegate-bench-")))
         (self.directory / "policies.toml").write_text("".join(policy(*limits) for limits in LIMITS.items()))
         callgrind = [*VALGRIND, "--tool=callgrind", "--compress-strings=no", "--toggle-collect=readQueryFromClient"]
         # The probes' INFO would outweigh a whole round.
         callgrind += ["--toggle-collect=infoCommand", "--dump-before=echoCommand", f"--callgrind-out-file={self.directory}/profile"]
-        self.redis = self.own(Redis(self.directory, wrapper=callgrind))
+        bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()] if is_cluster else []
+        self.redis = self.own(Redis(self.directory, *bus, wrapper=callgrind))
+        if is_cluster:
+            # Nodes treat the 16 shards of one primary as they would on any number.
+            self.redis.query("cluster", "addslotsrange", "0", "16383")
+            wait_until("Redis Cluster is up", lambda: "cluster_state:ok" in self.redis.query("cluster", "info")[0])
         # A slowed or suspended script can outlast the default of 5 s, after which Redis rejects other commands.
         self.redis.query("config", "set", "lua-time-limit", "600000")
         stores = [self.redis, *(self.own(Redis(self.directory)) for _ in names[1:])]
@@ -185,7 +191,8 @@ class Profiler(ExitStack):
         nodes = []
         for redis, text in zip(stores, settings):
             # Valgrind slows Redis down about fifty times.
-            store = f'[store]\nurl = "{redis.url}"\ntimeout = "5s"\n[store.breaker]\np95 = "off"\n'
+            url = redis.url.replace("redis://", "redis-cluster://") if is_cluster else redis.url
+            store = f'[store]\nurl = "{url}"\ntimeout = "5s"\n[store.breaker]\np95 = "off"\n'
             nodes.append(self.own(Node(program, self.directory, "policies.toml", store=store, settings=text)))
         wait_for_peers(nodes)
         self.regions = [Region(*pair) for pair in zip(nodes, stores)]
@@ -335,14 +342,24 @@ def multi_region_requests(profiler, home, remote):
     yield "hot caller in two regions, with its merges", profiler.measure_as_sent(check_in_both, make_hot)
 
 
+def on_cluster(profiler, region):
+    def check_both(callers):
+        both = [{"attributes": {**caller["attributes"], "sliding": caller["attributes"]["metered"][::-1]}} for caller in callers]
+        region.post_each(region.node.port, "/v1/check/batch", [{"checks": both}] * 2)
+
+    callers = [caller for _ in range(10) for caller in new_callers("metered")]
+    check_both(callers)
+    yield "a billed and a second policy on Redis Cluster", profiler.cheapest_round(check_both, callers).instructions / 2
+
+
 def count_all(program, is_complete):
     parts = [(common_requests, ["eu"]), (merges, ["eu", "us"])]
     if is_complete:
-        parts += [(other_requests, ["eu"]), (first_checks_in_epoch, ["eu"]), (multi_region_requests, ["eu", "us"])]
+        parts += [(other_requests, ["eu"]), (first_checks_in_epoch, ["eu"]), (multi_region_requests, ["eu", "us"]), (on_cluster, ["eu"])]
     counts = {}
     for part, names in parts:
         with Profiler() as profiler:
-            counts.update(part(profiler, *profiler.start(program, names)))
+            counts.update(part(profiler, *profiler.start(program, names, part is on_cluster)))
     return counts
 
 

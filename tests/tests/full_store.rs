@@ -426,16 +426,17 @@ async fn a_busy_customers_idempotency_keys_expire_early_and_no_others() {
     // A key that is written back is not shortened.
     configure(redis, "min-replicas-to-write", "1").await;
     eventually(SOON, "the node stops using Redis", async || {
-        // Usage would be written back under a long-lived key of its own.
-        let decision = node.check(&[("visitor", "regular")], 0).await;
-        ensure(decision.degraded, || format!("{decision:?}"))
+        // Without a key of its own, its write-back would have a long-lived one only if a checkpoint came first.
+        let body = json!({ "attributes": { "subscriber": "quiet" } });
+        let decision = post(node, &[("idempotency-key", "probe")], body).await;
+        ensure(decision["degraded"] == true, || decision.to_string())
     })
     .await;
     send("during the outage", "busy").await;
     configure(redis, "min-replicas-to-write", "0").await;
     eventually(SOON, "the key is written back", async || {
         let now = kept_for_an_hour().await;
-        ensure(now == kept + 2, || format!("{now} after {kept}"))
+        ensure(now == kept + 3, || format!("{now} after {kept}"))
     })
     .await;
     cluster.stop().await;

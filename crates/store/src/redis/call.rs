@@ -1,7 +1,5 @@
 //! Encodes a batch of commands for the step script and decodes its reply. See `step/arguments.lua` for the format.
 
-use std::{collections::BTreeSet, fmt::Write as _};
-
 use redis::{Cmd, Value};
 use tidegate_core::{
     ids::{Caller, StoreEpoch},
@@ -15,7 +13,7 @@ use super::{
     fast_path::{self, ChargeStream},
     link::RedisLink,
     marker::Marker,
-    names::KeyNames,
+    names::{KeyNames, hex_digits},
     pack::{Packer, Unpacker},
     protocol::{OPERATION_BYTES, pack_command, pack_merge, read_reply},
     scripts::{FIRST_HASH, STEP},
@@ -104,20 +102,19 @@ impl<'a> StepCall<'a> {
     }
 
     /// Lists the protected groups of its commands, as they appear in the names of hashes.
-    fn protected_groups(&self, protected: &ProtectedGroups) -> String {
+    fn protected_groups(&self, protected: &ProtectedGroups) -> Vec<u8> {
         let operations = self.commands.iter().flat_map(|(.., command)| &command.operations);
-        let groups: BTreeSet<_> = operations.map(|operation| operation.key.limit.group()).collect();
-        let mut text = String::new();
-        for group in groups.into_iter().filter(|group| protected.contains(*group)) {
-            let _ = write!(text, "{group:08x} ");
-        }
-        text
+        let mut groups: Vec<_> = operations.map(|it| it.key.limit.group()).collect();
+        groups.sort_unstable();
+        groups.dedup();
+        groups.retain(|group| protected.contains(*group));
+        groups.into_iter().flat_map(|group| hex_digits(group.into(), 8).chain(*b" ")).collect()
     }
 
     pub(super) fn build(&self, names: &KeyNames, link: &RedisLink, sender: &Sender<'_>) -> Cmd {
         let operations: usize =
             self.commands.iter().map(|(.., command)| command.operations.len()).sum();
-        let mut rest = Packer::with_capacity(2 * OPERATION_BYTES);
+        let mut rest = Packer::with_capacity(4 * OPERATION_BYTES);
         let run_id = link.run_id.load();
         rest.bytes(run_id.as_bytes());
         rest.bytes(sender.node);
@@ -126,12 +123,13 @@ impl<'a> StepCall<'a> {
         rest.bytes(sender.claim.as_bytes());
         rest.numbers(&[u64::from(sender.may_claim), sender.allowance]);
         let protected_groups = self.protected_groups(sender.protected);
-        rest.bytes(protected_groups.as_bytes());
+        rest.bytes(&protected_groups);
         rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
 
         let mut charges = ChargeStream::new(StoreEpoch(sender.progress[0]));
         let mut merges = Packer::with_capacity(0);
-        let mut fallbacks = Packer::with_capacity(operations * OPERATION_BYTES);
+        let mut fallbacks =
+            Packer::with_capacity((operations + self.commands.len()) * OPERATION_BYTES);
         let mut keys = Vec::with_capacity(self.commands.len());
         let mut required = Vec::new();
         for (path, _, command) in &self.commands {

@@ -3,8 +3,6 @@
 //! The script decides, writes, and returns the original values. The node then replays the core's step on them to build
 //! the full reply, which is far cheaper than doing so in Redis.
 
-use std::ops::Range;
-
 use tidegate_core::{
     algorithm::Rule,
     ids::{Key, StoreEpoch},
@@ -44,23 +42,23 @@ pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
 }
 
 /// The fast-path charges of one call. Equal terms are sent only once.
-pub(super) struct ChargeStream {
+pub(super) struct ChargeStream<'a> {
     /// The epoch that the script is expected to be in.
     epoch: EpochTag,
     terms: Packer,
-    /// Where each of the terms is.
-    ranges: Vec<Range<usize>>,
+    /// The first charge with each of the terms, and its position.
+    known: Vec<(&'a Operation, u64)>,
     commands: Packer,
 }
 
-impl ChargeStream {
+impl<'a> ChargeStream<'a> {
     pub(super) fn new(epoch: StoreEpoch) -> Self {
         let [terms, commands] = [(); 2].map(|()| Packer::with_capacity(4 * OPERATION_BYTES));
-        Self { epoch: EpochTag::of(epoch), terms, ranges: Vec::new(), commands }
+        Self { epoch: EpochTag::of(epoch), terms, known: Vec::new(), commands }
     }
 
     /// Adds a command for which [`has_fast_path_charges`] is true. `fallback` is the offset of its general form.
-    pub(super) fn push(&mut self, command: &StoreCommand, values: &[ValueId], fallback: usize) {
+    pub(super) fn push(&mut self, command: &'a StoreCommand, values: &[ValueId], fallback: usize) {
         let deadline = command.operations.iter().map(|charge| charge.not_after).min();
         self.commands.numbers(&[fallback as u64, deadline.unwrap_or_default().0]);
         match &command.idempotency {
@@ -89,25 +87,23 @@ impl ChargeStream {
     }
 
     /// Returns the index of a charge's terms, counted from 1, after adding them if they are new.
-    fn index_of(&mut self, charge: &Operation, position: u64) -> u64 {
-        let start = self.terms.as_bytes().len();
-        pack_terms(&mut self.terms, charge, Some(self.epoch), position);
-
-        let (earlier, new) = self.terms.as_bytes().split_at(start);
-        let known = self.ranges.iter().position(|range| earlier[range.clone()] == *new);
-        match known {
-            Some(_) => self.terms.truncate(start),
-            None => self.ranges.push(start..start + new.len()),
-        }
-        known.map_or(self.ranges.len(), |index| index + 1) as u64
+    fn index_of(&mut self, charge: &'a Operation, position: u64) -> u64 {
+        let is_like =
+            |(other, at): &(&Operation, u64)| *at == position && has_same_terms(charge, other);
+        let index = self.known.iter().position(is_like).unwrap_or_else(|| {
+            pack_terms(&mut self.terms, charge, Some(self.epoch), position);
+            self.known.push((charge, position));
+            self.known.len() - 1
+        });
+        index as u64 + 1
     }
 
     /// The script's argument, which is empty if there are no commands.
     pub(super) fn finish(self) -> Packer {
         let mut stream =
             Packer::with_capacity(self.terms.as_bytes().len() + self.commands.as_bytes().len() + 3);
-        if !self.ranges.is_empty() {
-            stream.numbers(&[self.ranges.len() as u64]);
+        if !self.known.is_empty() {
+            stream.numbers(&[self.known.len() as u64]);
             stream.append(&self.terms);
             stream.append(&self.commands);
         }
@@ -128,6 +124,15 @@ fn pack_idempotency(stream: &mut Packer, idempotency: &Idempotency, charges: &[O
     // Redis takes the TTL as text, and Lua is slow to format numbers.
     stream.bytes(idempotency.ttl.as_millis_ceil().to_string().as_bytes());
     stream.bytes(beginning.as_bytes());
+}
+
+/// Whether [`pack_terms`] writes the same for two charges.
+fn has_same_terms(a: &Operation, b: &Operation) -> bool {
+    let numbers = |it: &Operation| {
+        let record = (it.window_id, value::name_of(&it.key), value::expiry_of(it), it.quota);
+        (record, it.max_used, it.not_before, it.enforce, it.demand_cap_duration > Micros::ZERO)
+    };
+    numbers(a) == numbers(b) && a.op_kind == b.op_kind && a.limit_kind == b.limit_kind
 }
 
 /// Writes the terms of a charge; see `step/terms.lua`. They have a stamp only if the `epoch` is given.

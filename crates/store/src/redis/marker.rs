@@ -28,7 +28,8 @@ pub(super) struct Marker {
 impl Marker {
     /// The prefix of the `marker` field. An empty `run_id` means that it is unknown.
     pub(super) fn prefix(run_id: &str, epoch: StoreEpoch) -> String {
-        format!("4 {} {epoch} ", if run_id.is_empty() { "0" } else { run_id })
+        let run_id = if run_id.is_empty() { "0" } else { run_id };
+        ["4 ", run_id, " ", itoa::Buffer::new().format(epoch.0), " "].concat()
     }
 
     /// Encodes the fields `marker` and `regions`.

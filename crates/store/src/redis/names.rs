@@ -67,6 +67,11 @@ pub const fn hash_tag(shard: StoreShard) -> &'static str {
     HASH_TAGS[shard.index()]
 }
 
+/// The last `count` hex digits of a number.
+pub(super) fn hex_digits(number: u64, count: u32) -> impl Iterator<Item = u8> {
+    (0..count).rev().map(move |index| b"0123456789abcdef"[(number >> (4 * index)) as usize & 15])
+}
+
 /// Builds the names of one shard's keys.
 #[derive(Debug)]
 pub(super) struct KeyNames {
@@ -123,8 +128,7 @@ impl KeyNames {
 
     /// A hash of values. Its name ends with its number in 11 hex digits.
     pub(super) fn part(&self, number: PartNumber) -> Vec<u8> {
-        let digit = |index: u32| b"0123456789abcdef"[(number.0 >> (4 * index)) as usize & 15];
-        self.prefix.bytes().chain((0..11).rev().map(digit)).collect()
+        self.prefix.bytes().chain(hex_digits(number.0, 11)).collect()
     }
 
     /// The idempotency record of a request. A retry finds it even if its billing date has changed.

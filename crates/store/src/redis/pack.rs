@@ -27,8 +27,13 @@ impl Packer {
 
     /// Writes numbers, each at most [`MAX_COUNT`]: Lua cannot represent larger integers exactly.
     pub(super) fn numbers(&mut self, numbers: &[u64]) {
-        for number in numbers {
-            let Ok(_) = encode::write_uint(&mut self.0, MAX_COUNT.min(*number));
+        for &number in numbers {
+            // Most are small, and then their own encoding.
+            if let Ok(small @ ..128) = u8::try_from(number) {
+                self.0.as_mut_vec().push(small);
+            } else {
+                let Ok(_) = encode::write_uint(&mut self.0, MAX_COUNT.min(number));
+            }
         }
     }
 

@@ -36,7 +36,7 @@ impl ValueId {
 
     /// The distinct values of some operations, in the order of their first use.
     pub(super) fn all_of(operations: &[Operation]) -> Vec<Self> {
-        let mut values = Vec::new();
+        let mut values = Vec::with_capacity(1);
         for value in operations.iter().map(|operation| Self::of(&operation.key)) {
             if !values.contains(&value) {
                 values.push(value);

@@ -4,13 +4,14 @@
 //! they differ only in isolation. A JSON batch is validated as a whole, and keeps each caller's checks in order. Lines
 //! come from unrelated requests that a client has coalesced, so one line must never fail or delay another.
 
-use std::sync::Arc;
+use std::{iter, sync::Arc};
 
 use axum::{
     extract::{Request, State},
     http::StatusCode,
 };
 use futures_util::future::join_all;
+use memchr::memchr;
 use tidegate_core::check::Decision;
 use tidegate_limiter::{CheckRequest, RateLimiter, telemetry::TraceSpan};
 use tidegate_listener::{
@@ -104,7 +105,7 @@ pub(super) async fn check_lines<L: RateLimiter>(
     body: &[u8],
 ) -> Result<RawResponse, HttpProblem> {
     reject_idempotency_key(headers)?;
-    let lines = body.split_inclusive(|byte| *byte == b'\n');
+    let lines = split_after(b'\n', body);
     let count = lines.clone().count();
     if !(1..=MAX_LINES).contains(&count) {
         return Err(HttpProblem::field("body", "expected 1 to 64 lines, each with a check"));
@@ -199,7 +200,8 @@ fn json_response(
 }
 
 fn lines_response(results: Vec<Result<RawResponse, HttpProblem>>) -> RawResponse {
-    let mut body = Vec::with_capacity(1_024 * results.len());
+    let bytes = |line: &RawResponse| line.headers.as_bytes().len() + line.body.len() + 8;
+    let mut body = Vec::with_capacity(results.iter().flatten().map(bytes).sum());
     let mut rollbacks = Vec::new();
     for result in results {
         let mut line = result.unwrap_or_else(RawResponse::from);
@@ -212,16 +214,22 @@ fn lines_response(results: Vec<Result<RawResponse, HttpProblem>>) -> RawResponse
     RawResponse { status: StatusCode::OK, headers, body, rollbacks }
 }
 
+/// Like `split_inclusive`, but many bytes at a time.
+fn split_after(separator: u8, mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
+    iter::from_fn(move || {
+        let end = memchr(separator, bytes).map_or(bytes.len(), |at| at + 1);
+        bytes.split_off(..end).filter(|part| !part.is_empty())
+    })
+}
+
 /// Appends the status, each header and the body, separated by tabs. None of them contains a tab or a line break.
 fn write_line(out: &mut Vec<u8>, response: &RawResponse) {
     out.extend_from_slice(response.status.as_str().as_bytes());
     // Each field begins with a line break.
-    let fields = response.headers.as_bytes().split(|byte| *byte == b'\r').skip(1);
-    for field in
-        fields.map(|field| &field[1..]).filter(|field| !field.starts_with(b"content-type:"))
-    {
+    let fields = split_after(b'\n', response.headers.as_bytes()).skip(1);
+    for field in fields.filter(|field| !field.starts_with(b"content-type:")) {
         out.push(b'\t');
-        out.extend_from_slice(field);
+        out.extend_from_slice(field.strip_suffix(b"\r\n").unwrap_or(field));
     }
     out.push(b'\t');
     out.extend_from_slice(&response.body);

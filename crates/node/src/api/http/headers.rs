@@ -33,9 +33,10 @@ pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> He
 /// Builds all headers except `X-RateLimit-*`.
 pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
     let mut lines = HeaderLines::with_capacity(256 + 120 * decision.limits.len());
-    if advertised(decision).next().is_some() {
-        write_policies(lines.field("ratelimit-policy"), decision);
-        write_states(lines.field("ratelimit"), decision);
+    let items = advertised(decision);
+    if !items.is_empty() {
+        write_policies(lines.field("ratelimit-policy"), &items);
+        write_states(lines.field("ratelimit"), &items, decision);
     }
     if let Some(seconds) = retry_after(decision) {
         lines.field("retry-after").number(seconds);
@@ -95,24 +96,29 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
 /// Returns each item of `RateLimit`, and whether it needs its policy's name to tell it from another one.
 ///
 /// The draft requires names that differ by more than their case.
-fn advertised(decision: &Decision) -> impl Iterator<Item = (&LimitVerdict, bool)> {
-    let all = || decision.limits.iter().enumerate().filter(|(_, verdict)| verdict.is_advertised());
-    all().filter_map(move |(index, verdict)| {
-        let mut is_ambiguous = false;
-        let name = &verdict.limit().name;
-        let namesakes = all()
-            .filter(|(at, other)| *at != index && other.limit().name.eq_ignore_ascii_case(name));
-        for (at, other) in namesakes {
-            if !other.policy.name.eq_ignore_ascii_case(&verdict.policy.name) {
-                is_ambiguous = true;
-            } else if (other.remaining, at) < (verdict.remaining, index) {
-                // The names differ only by case, or Envoy's descriptors have named several callers under one limit. The
-                // tightest one stands for all.
-                return None;
+fn advertised(decision: &Decision) -> Vec<(&LimitVerdict, bool)> {
+    let all = || decision.limits.iter().enumerate();
+    let items =
+        all().filter(|(_, verdict)| verdict.is_advertised()).filter_map(|(index, verdict)| {
+            let mut is_ambiguous = false;
+            let name = &verdict.limit().name;
+            let namesakes = all().filter(|(at, other)| {
+                *at != index
+                    && other.limit().name.eq_ignore_ascii_case(name)
+                    && other.is_advertised()
+            });
+            for (at, other) in namesakes {
+                if !other.policy.name.eq_ignore_ascii_case(&verdict.policy.name) {
+                    is_ambiguous = true;
+                } else if (other.remaining, at) < (verdict.remaining, index) {
+                    // The names differ only by case, or Envoy's descriptors have named several callers under one limit. The
+                    // tightest one stands for all.
+                    return None;
+                }
             }
-        }
-        Some((verdict, is_ambiguous))
-    })
+            Some((verdict, is_ambiguous))
+        });
+    items.collect()
 }
 
 /// Begins an item of a list.
@@ -128,8 +134,8 @@ fn write_name(out: &mut HeaderLines, index: usize, verdict: &LimitVerdict, is_am
 }
 
 /// `"burst";q=10;w=1, "hourly";q=5000;w=3600`
-fn write_policies(out: &mut HeaderLines, decision: &Decision) {
-    for (index, (verdict, is_ambiguous)) in advertised(decision).enumerate() {
+fn write_policies(out: &mut HeaderLines, items: &[(&LimitVerdict, bool)]) {
+    for (index, &(verdict, is_ambiguous)) in items.iter().enumerate() {
         write_name(out, index, verdict, is_ambiguous);
         let limit = verdict.limit();
         out.raw(";q=").number(limit.quota.min(MAX_INTEGER));
@@ -144,8 +150,8 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
 /// `"burst";r=9;t=1;a=9;w=1, "hourly";r=4187;t=123;a=4187;w=123`
 ///
 /// Revision 12 of the draft has renamed `r` and `t` to `a` and `w`. Clients ignore the pair that they do not know.
-fn write_states(out: &mut HeaderLines, decision: &Decision) {
-    for (index, (verdict, is_ambiguous)) in advertised(decision).enumerate() {
+fn write_states(out: &mut HeaderLines, items: &[(&LimitVerdict, bool)], decision: &Decision) {
+    for (index, &(verdict, is_ambiguous)) in items.iter().enumerate() {
         write_name(out, index, verdict, is_ambiguous);
         let remaining = verdict.remaining.min(MAX_INTEGER);
         let reset = decision.advertised_reset(verdict).as_secs_ceil();
