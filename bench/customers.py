@@ -92,6 +92,9 @@ def measure(arguments: argparse.Namespace, keys: int, home: Path, stack: ExitSta
     stack.callback(node.end)
     took = time.monotonic() - began
     wait_until("all keys are loaded", lambda: node.metric("tidegate_customer_keys") == keys)
+    at_start = node.resident("VmHWM")
+    # jemalloc returns freed memory to the system within ten seconds.
+    time.sleep(12)
     empty, loaded = plain.resident(), node.resident()
 
     unchanged = peak_in_reload(node)
@@ -103,6 +106,7 @@ def measure(arguments: argparse.Namespace, keys: int, home: Path, stack: ExitSta
     return {
         "start, in s": f"{took:.1f}",
         "memory, in MB": f"{(loaded - empty) / 1e6:.0f}",
+        "peak at the start": f"{(at_start - empty) / 1e6:.0f}",
         "peak in a reload": f"{(unchanged - empty) / 1e6:.0f}",
         "peak if every row changes": f"{(changed - empty) / 1e6:.0f}",
         "CPU per check, relative": cpu,

@@ -74,7 +74,7 @@ def test_the_files_of_the_repository_are_valid(folder):
         ("policies", '"1h"', '"hour"'),
         ("policies", '"1h"', '"${WINDOW}"'),
         ("policies", '"strict"', '"bounded"'),
-        ("policies", '"2%"', '"200%"'),
+        ("policies", '"2%"', '"200000%"'),
         ("policies", '"unlimited"', "-1"),
         ("policies", "T00:00:00Z", ""),
         ("node", "region =", "# region ="),

@@ -1,9 +1,10 @@
-//! A closed loop of Envoy's `ShouldRateLimit` calls on one connection, for `scripts/bench breadth`.
+//! A closed loop of Envoy's `ShouldRateLimit` calls on one connection, for `scripts/bench`.
 
 #![allow(clippy::disallowed_methods, reason = "what is measured here is real time")]
 
 use std::{
     error::Error,
+    io::{Write as _, stdout},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 const URL: &str = "http://node/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-/// Sends calls as fast as responses arrive. The node's metrics count them.
+/// Sends calls as fast as responses arrive, and prints their number.
 #[derive(Debug, Parser)]
 struct Arguments {
     address: SocketAddr,
@@ -47,14 +48,16 @@ async fn main() -> Result<(), Failure> {
     for _ in 0..concurrency {
         tasks.spawn(call_until(sender.clone(), callers, end));
     }
-    tasks.join_all().await.into_iter().collect()
+    let calls = tasks.join_all().await.into_iter().sum::<Result<u64, Failure>>()?;
+    Ok(writeln!(stdout(), "{calls}")?)
 }
 
 async fn call_until(
     mut sender: SendRequest<Full<Bytes>>,
     callers: u32,
     end: Instant,
-) -> Result<(), Failure> {
+) -> Result<u64, Failure> {
+    let mut calls = 0;
     while Instant::now() < end {
         let value = format!("key-{:06}", rand::random_range(0..callers));
         let entries = vec![Entry { key: "api_key".into(), value: value.into() }];
@@ -75,6 +78,7 @@ async fn call_until(
         if body.trailers().and_then(|all| all.get("grpc-status")).is_none_or(|code| code != "0") {
             return Err("the node has rejected a call".into());
         }
+        calls += 1;
     }
-    Ok(())
+    Ok(calls)
 }

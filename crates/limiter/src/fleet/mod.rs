@@ -27,7 +27,7 @@ pub use usage::free::FreedMemory;
 pub use usage::queries::{
     caller::{CallerLimit, CallerUse, RegionShare},
     denials::{DenialCount, DenialHistory},
-    export::{CallerQuota, Export, ExportOptions, ExportRow, RowPart, SplitBy},
+    export::{CallerQuota, Export, ExportOptions, ExportRow, SplitBy},
     search::{FoundCaller, SearchResult},
     top::{MAX_TOP, TopCaller, TopCallers},
     traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic},

@@ -165,8 +165,9 @@ pub(crate) fn write_check(
     }
     if let Some(receipt) = &decision.receipt {
         buffer.pop();
-        JsonWriter(buffer).raw(r#","receipt":"#).text(Some(&limiter.receipt_token(receipt)));
-        buffer.push(b'}');
+        // A receipt has only letters, digits and periods.
+        let token = limiter.receipt_token(receipt);
+        JsonWriter(buffer).raw(r#","receipt":""#).written(token.as_bytes()).raw(r#""}"#);
     }
 }
 

@@ -196,7 +196,8 @@ impl ExportJob {
                 count_id: count_id.clone(),
                 epochs,
                 overage: parts.iter().map(|part| part.overage).fold(0, u64::saturating_add),
-                part: None,
+                part_source: None,
+                day: None,
             };
             match self.split_by {
                 Some(by) => rows.extend(by.split(row, &parts, |region| name_of(region.0))),

@@ -38,7 +38,7 @@ use crate::fleet::{
 
 pub use parts::SplitBy;
 pub(crate) use row::id_fingerprint;
-pub use row::{CallerQuota, ExportRow, RowPart};
+pub use row::{CallerQuota, ExportRow};
 
 mod merge;
 mod parts;

@@ -9,7 +9,7 @@ use tidegate_core::{
     policy::{Limit, Policy},
 };
 
-use super::{ExportRow, RowPart};
+use super::ExportRow;
 use crate::callers::{UsageSource, date_of};
 
 /// How to split each caller's row.
@@ -52,7 +52,7 @@ impl SplitBy {
             overage: 0,
             regions: BTreeMap::new(),
             epochs: BTreeMap::new(),
-            part: Some(RowPart { part_source: UsageSource::Requests, day: None }),
+            part_source: Some(UsageSource::Requests),
             ..row
         };
 
@@ -63,8 +63,8 @@ impl SplitBy {
                 Self::Tier => (part.source, None, &*part.tier),
             };
             let at = rows.iter().position(|(own, _)| *own == key).unwrap_or_else(|| {
-                let own = RowPart { part_source: part.source.into(), day: key.1.and_then(date_of) };
-                rows.push((key, ExportRow { part: Some(own), ..empty.clone() }));
+                let (part_source, day) = (Some(part.source.into()), key.1.and_then(date_of));
+                rows.push((key, ExportRow { part_source, day, ..empty.clone() }));
                 rows.len() - 1
             });
 

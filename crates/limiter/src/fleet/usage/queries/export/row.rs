@@ -22,17 +22,6 @@ pub enum CallerQuota {
     Units(u64),
 }
 
-/// The fields that only a part of a row has.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RowPart {
-    /// How the usage came into the count. Present only with `by`.
-    pub part_source: UsageSource,
-    /// The date in the limit's time zone, such as `2027-03-17`. Present only with `by=day`, and if the day is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub day: Option<String>,
-}
-
 // The derive macro does not support `untagged` on a single variant.
 #[cfg(feature = "openapi")]
 impl utoipa::PartialSchema for CallerQuota {
@@ -111,9 +100,12 @@ pub struct ExportRow {
     pub epochs: BTreeMap<String, [u64; 2]>,
     /// The units that were admitted beyond the quota while the caller's terms allowed that, less `credit`.
     pub overage: u64,
-    /// Set if the row is only a part of the caller's usage.
-    #[serde(flatten)]
-    pub part: Option<RowPart>,
+    /// How the usage came into the count. Present only with `by`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub part_source: Option<UsageSource>,
+    /// The date in the limit's time zone, such as `2027-03-17`. Present only with `by=day`, and if the day is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub day: Option<String>,
 }
 
 /// A one-way fingerprint of the secret and policy `id` that callers are hashed with.
