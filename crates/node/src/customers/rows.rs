@@ -86,12 +86,6 @@ impl Rows {
         self.offsets.len()
     }
 
-    /// Whether both have the same rows, and equally many bytes of replaced ones.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
-        let has = |row: Row<'_>| other.get(row.digest).is_some_and(|own| own.is_like(row));
-        (self.len(), self.bytes.len()) == (other.len(), other.bytes.len()) && self.iter().all(has)
-    }
-
     /// The rows as the cache stores them.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes

@@ -94,14 +94,10 @@ impl<'a> Builder<'a> {
             let mut rows = Rows::default();
             fill(self, &shard, &mut rows);
 
-            if rows.is_like(&shard.base) {
-                shard.base
-            } else if rows.is_like(&shard.changed) {
-                // As at a start. A copy would leave the allocator's pages half empty.
-                Arc::new(shard.changed)
-            } else {
-                Arc::new(rows.iter().collect())
-            }
+            let is_kept =
+                |row: Row<'_>| shard.base.get(row.digest).is_some_and(|old| old.is_like(row));
+            let is_same = rows.len() == shard.base.len() && rows.iter().all(is_kept);
+            if is_same { shard.base } else { Arc::new(rows.iter().collect()) }
         };
         Table(staged.0.into_iter().map(build).collect())
     }
