@@ -37,13 +37,13 @@ match = {{ api_key = "*" }}
 key = ["api_key"]
 limit = [{{ name = "hour", quota = {PLENTY}, window = "1h" }}]
 """
-# In thousands of instructions.
+# In thousands of instructions, 5% above the figures in docs/how-it-works/benchmarks.md.
 BUDGETS = {
-    "a billed check in a batch of 32": 999,
-    "the same as a line, as clients send it": 999,
-    "a lone billed check": 999,
-    "the same with `days` and `free_statuses`": 999,
-    "a gRPC call, with 128 in flight": 999,
+    "a billed check in a batch of 32": 62,
+    "the same as a line, as clients send it": 68,
+    "a lone billed check": 102,
+    "the same with `days` and `free_statuses`": 105,
+    "a gRPC call, with 128 in flight": 88,
 }
 
 

@@ -1,6 +1,6 @@
 //! A check whose records are on several servers, charged on one after another.
 //!
-//! Each server gets a plain charge, which costs a twentieth of a [two-phase commit](super::TwoPhaseCommit). If one denies
+//! Each server gets a plain charge, which costs a tenth of a [two-phase commit](super::TwoPhaseCommit). If one denies
 //! it, the earlier ones are refunded. Until then, or for good if the node dies, other requests may be wrongly denied, but
 //! never wrongly admitted. Bills and `strict` limits come last, so they never need a refund.
 
