@@ -127,6 +127,7 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
     assert send("GET /v1/incidents").json() == {"incidents": [], "missing_regions": []}
     send("POST /v1/incidents/accept", 404, body={"ids": ["5d1c0b7e"]})
+    send("POST /v1/customers/accept")
     assert send("POST /v1/store/free", body={"policy": "plan", "force": True}).json()["deleted"]
     (home / "policies.toml").write_text(POLICIES.replace("10", "100"))
     wait_until("a canary is pending", lambda: send("GET /v1/policies").json()["canary"])
