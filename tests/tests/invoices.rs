@@ -267,9 +267,22 @@ async fn a_refund_after_an_upgrade_leaves_no_overage() {
     send("/v1/check", body("b", "large", 20)).await;
     send("/v1/settle", json!({ "reservation": reserved["reservation"], "actual": 55 })).await;
 
+    // Neither another request's refund nor a later downgrade changes what comes off.
+    send("/v1/check", body("c", "small", 81)).await;
+    let failed = send("/v1/check", body("c", "small", 1)).await;
+    send("/v1/check", body("c", "large", 10)).await;
+    let other = send("/v1/check", body("c", "large", 30)).await;
+    assert_eq!([redeem(node, &other, 500).await, redeem(node, &failed, 500).await], [200; 2]);
+
+    send("/v1/check", body("d", "large", 202)).await;
+    let failed = send("/v1/check", body("d", "large", 30)).await;
+    send("/v1/check", body("d", "flat", 10)).await;
+    send("/v1/check", body("d", "small", 40)).await;
+    assert_eq!(redeem(node, &failed, 500).await, 200);
+
     let rows = export(node, "").await;
-    let found = ["a", "b"].map(|it| (sum(&rows, it, "used"), sum(&rows, it, "overage")));
-    assert_eq!(found, [(152, 2), (75, 5)], "{reserved}");
+    let found = ["a", "b", "c", "d"].map(|it| (sum(&rows, it, "used"), sum(&rows, it, "overage")));
+    assert_eq!(found, [(152, 2), (75, 5), (91, 31), (252, 42)], "{reserved}");
     cluster.stop().await;
 }
 

@@ -2,7 +2,9 @@
 //!
 //! Refunds come off the latest units, so it would leave the overage of the request that it refunds.
 
-use super::{Readings, Stream, Terms};
+use core::mem;
+
+use super::{Readings, Stream, Terms, readings::Run};
 use crate::{check::LimitVerdict, ids::RegionNumber};
 
 impl Readings {
@@ -22,18 +24,20 @@ impl Readings {
             return false;
         };
 
-        let is_more_lenient = |terms: &Terms| terms.included.is_none_or(|own| own > included);
-        let own = runs.iter().rposition(|run| {
-            run.mark.terms.as_ref().is_some_and(|terms| terms.included == Some(included))
-        });
+        let included_in = |run: &Run| Some(run.mark.terms.as_ref()?.included);
+        let own = runs.iter().rposition(|run| included_in(run) == Some(Some(included)));
+        let Some(later) = own.map(|at| &mut runs[at + 1..]) else { return false };
+        // Otherwise the refund already comes off usage that costs at least as much.
+        if !later.iter().filter_map(included_in).any(|own| own.is_none_or(|own| own > included)) {
+            return false;
+        }
+
         let mut has_changed = false;
-        for run in runs.iter_mut().skip(own.map_or(usize::MAX, |at| at + 1)) {
+        for run in later {
             let bound = run.from.refunded.saturating_add(max_units).min(run.from.used);
-            let refunded = position.counts.refunded.min(bound);
-            if run.mark.terms.as_ref().is_some_and(is_more_lenient) && refunded > run.from.refunded
-            {
-                (run.from.refunded, has_changed) = (refunded, true);
-            }
+            let refunded =
+                position.counts.refunded.clamp(run.from.refunded, bound.max(run.from.refunded));
+            has_changed |= mem::replace(&mut run.from.refunded, refunded) != refunded;
         }
         has_changed
     }

@@ -89,15 +89,18 @@ impl Receipt {
         token
     }
 
-    /// The limits of its charges that allowed overage, with the quotas that they had.
-    pub fn limits_with_overage(&self, policies: &PolicySet) -> Vec<MatchedLimit> {
+    /// Its charges in the current windows of limits that allowed overage, with the quotas that those had.
+    pub fn limits_with_overage(&self, policies: &PolicySet, now: ClusterTime) -> Vec<MatchedLimit> {
         let limits = self.charges.iter().filter_map(|FreeCharge { charge, .. }| {
             let (policy, index) =
                 policies.find(charge.key.limit, charge.quota, Some(charge.capacity))?;
             let (policy, index) = policy.as_reserved(index, charge.quota, charge.capacity);
-            let limit = Some(policy.limit(index)).filter(|limit| limit.allows_overage())?;
+            let limit = Some(policy.limit(index)).filter(|limit| {
+                limit.allows_overage()
+                    && charge.key.caller.align(limit.window).id_at(now) == charge.window_id
+            })?;
             let policy = Arc::new(policy.derive([limit.clone()].into()));
-            Some(MatchedLimit { policy, caller: charge.key.caller, cost: 1 })
+            Some(MatchedLimit { policy, caller: charge.key.caller, cost: charge.cost })
         });
         limits.collect()
     }

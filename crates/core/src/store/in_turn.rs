@@ -149,10 +149,10 @@ impl ChargesInTurn {
 }
 
 const fn is_refundable(operation: &Operation) -> bool {
-    // A shaper has given later requests their places behind this one.
+    // A shaper has given later requests their places behind this one, and a log's refund removes its oldest entry.
     let keeps_order = matches!(
         operation.limit_kind,
-        LimitKind::Meter(Rule::Bucket(_, Bucket { shapes: true, .. }))
+        LimitKind::Meter(Rule::Bucket(_, Bucket { shapes: true, .. }) | Rule::SlidingLog(_))
     );
     matches!(operation.op_kind, OpKind::Charge { hold: None, .. }) && !keeps_order
 }

@@ -32,17 +32,21 @@ pub(super) async fn yield_for_steps(steps: u64) {
 }
 
 /// Groups checks into pipelines, in the order of their first checks. `callers` has those that each one charges.
+///
+/// A caller's first check goes alone, since its reply may reveal a credit and then has it sent again.
 pub(super) fn pipelines(
     callers: &[Vec<Caller>],
     may_share: impl Fn(usize) -> bool,
 ) -> Vec<Vec<usize>> {
     let mut latest: HashMap<Caller, usize> = HashMap::with_capacity(callers.len());
     let mut pipelines: Vec<Vec<usize>> = Vec::with_capacity(callers.len());
+    let mut is_open = Vec::with_capacity(callers.len());
     for (index, own) in callers.iter().enumerate() {
         let previous = own.first().and_then(|caller| latest.get(caller).copied());
         let can_join = |at: &usize| {
             let checks = &pipelines[*at];
-            checks.len() < MAX_PIPELINE
+            is_open[*at]
+                && checks.len() < MAX_PIPELINE
                 && callers[checks[0]] == *own
                 && own.iter().all(|caller| latest.get(caller) == Some(at))
                 && may_share(checks[0])
@@ -51,6 +55,7 @@ pub(super) fn pipelines(
         if let Some(at) = previous.filter(can_join) {
             pipelines[at].push(index);
         } else {
+            is_open.push(own.iter().all(|caller| latest.contains_key(caller)));
             latest.extend(own.iter().map(|caller| (*caller, pipelines.len())));
             pipelines.push(vec![index]);
         }
@@ -239,10 +244,13 @@ mod tests {
 
     #[test]
     fn pipeline_never_overtakes_a_check_that_shares_a_caller() {
-        let checks = ["a", "b", "a", "ab", "a", "ab", "ab", "", "", "x", "x"];
+        let checks = ["a", "a", "b", "a", "ab", "a", "ab", "ab", "", "", "x", "x", "x"];
         let callers = checks.map(|names| names.bytes().map(|it| Caller([it.into(), 0])).collect());
         let found = pipelines(&callers, |index| checks[index] != "x");
-        assert_eq!(found, [&[0, 2][..], &[1], &[3], &[4], &[5, 6], &[7], &[8], &[9], &[10]]);
+        assert_eq!(
+            found,
+            [&[0][..], &[1, 3], &[2], &[4], &[5], &[6, 7], &[8], &[9], &[10], &[11], &[12]]
+        );
     }
 
     #[tokio::test]

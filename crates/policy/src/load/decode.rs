@@ -14,12 +14,10 @@ use toml::{
 
 use super::{
     diagnostics::Source,
-    nesting::{self, MAX_DEPTH, too_deep, too_large},
+    nesting::{self, MAX_DEPTH, OVERRIDE_HEADER, too_deep, too_large},
     tables::FileTable,
 };
 use crate::PolicyError;
-
-const OVERRIDE_HEADER: &str = "[[policy.override]]";
 
 /// Returns the tables, and whether the file has the key `policy`.
 pub(super) fn decode(source: &Source<'_>) -> Result<(FileTable, bool), PolicyError> {
@@ -138,10 +136,23 @@ mod tests {
     #[test]
     fn text_whose_tree_would_exhaust_memory_is_rejected_unparsed() {
         let inline = "{match.a='x',quota.l=2},\n".repeat(200_000);
-        for text in [format!("override = [{inline}]"), format!("a = [{}]", "1,".repeat(4 << 20))] {
+        let (list, tables) = ("1,".repeat(4 << 20), "[[t]]\na=1\n".repeat(1 << 19));
+        for text in [
+            format!("override = [{inline}]"),
+            format!("a = [{list}]"),
+            tables,
+            "\n".repeat(8 << 20),
+        ] {
             let error = format!("{:?}", PolicySet::parse(&format!("{POLICY}{text}")).unwrap_err());
             assert!(error.contains("too many values to parse"), "{error}");
         }
+    }
+
+    #[test]
+    fn overrides_in_their_own_tables_may_fill_a_file() {
+        let table = "[[policy.override]]\nmatch.a='x'\nquota.l=2\n";
+        let text = table.repeat(crate::syntax::MAX_FILE_BYTES / table.len());
+        assert_eq!(too_large(&blank_out(&text, override_bodies(&text).values())), None);
     }
 
     const SECTIONS: &[&str] = &[

@@ -4,15 +4,19 @@
 //! tree so deep that dropping it overflows the stack.
 
 use alloc::vec::Vec;
+use core::mem;
+
+pub(super) const OVERRIDE_HEADER: &str = "[[policy.override]]";
 
 /// The deepest that one statement may nest, counted in brackets and dots.
 pub(super) const MAX_DEPTH: usize = 64;
 
 /// Two thirds of the memory that a node should have, and enough for one policy with 100,000 inline overrides.
 const MAX_TREE_BYTES: usize = 480 << 20;
-/// The parser's memory for each table, and for each other value.
+/// The parser's memory for each table, for each other value, and for each line.
 const TABLE_BYTES: usize = 1_300;
 const ITEM_BYTES: usize = 250;
+const LINE_BYTES: usize = 85;
 
 /// Where `text` nests deeper than 64 levels, if it does. For text that is not TOML either result is possible.
 pub fn too_deep(text: &str) -> Option<usize> {
@@ -66,13 +70,23 @@ pub fn too_deep(text: &str) -> Option<usize> {
 /// Where the parser's tree of `text` would outgrow [`MAX_TREE_BYTES`], if it would.
 pub(super) fn too_large(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
+    let headers = headers(text);
     let (mut at, mut size) = (0, 0);
+    // A header's table takes its memory when it gets its first field.
+    let mut is_empty = false;
     while let Some(byte) = bytes.get(at) {
+        is_empty |= *byte == b'[' && headers.binary_search(&at).is_ok();
         match byte {
             b'#' => at = line_end(bytes, at),
             b'"' | b'\'' => at = string_end(bytes, at) - 1,
+            // Its dot leads into a table that exists.
+            b'[' if text[at..].starts_with(OVERRIDE_HEADER) => {
+                (at, size) = (at + OVERRIDE_HEADER.len() - 1, size + 2 * ITEM_BYTES);
+            }
+            b'=' if mem::take(&mut is_empty) => size += TABLE_BYTES + ITEM_BYTES,
             b'{' | b'.' => size += TABLE_BYTES,
             b'[' | b',' | b'=' => size += ITEM_BYTES,
+            b'\n' => size += LINE_BYTES,
             _ => {}
         }
         if size > MAX_TREE_BYTES {

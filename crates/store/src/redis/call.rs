@@ -72,13 +72,20 @@ pub(super) fn has_merges(command: &StoreCommand) -> bool {
 
 impl<'a> StepCall<'a> {
     pub(super) fn new(commands: &[&'a StoreCommand]) -> Self {
-        let path_of = |command: &StoreCommand| {
+        // The general path runs last, and a caller's checks must stay in order.
+        let mut slow_callers = Vec::new();
+        let mut path_of = |command: &StoreCommand| {
+            let callers = command.operations.iter().map(|operation| operation.key.caller);
+            let is_check = |it: &Operation| matches!(it.op_kind, OpKind::Charge { hold: None, .. });
             // Treat an empty command as zero merges, which costs the script nothing.
             if has_merges(command) || command.operations.is_empty() {
                 Path::Merges
-            } else if fast_path::has_fast_path_charges(command) {
+            } else if fast_path::has_fast_path_charges(command)
+                && !callers.clone().any(|caller| slow_callers.contains(&caller))
+            {
                 Path::Charges
             } else {
+                slow_callers.extend(callers.filter(|_| command.operations.iter().all(is_check)));
                 Path::General
             }
         };
@@ -401,5 +408,24 @@ mod tests {
         let results = StepCall::new(&[&peek, &charge, &charge]).read(&response).unwrap().results;
         let failures: Vec<_> = results.iter().map(|one| Some(one.as_ref().err()?.kind)).collect();
         assert_eq!(failures, [Some(StoreFailure::Record), Some(StoreFailure::Record), None]);
+    }
+
+    #[test]
+    fn a_check_never_overtakes_an_earlier_one_of_its_caller() {
+        use tidegate_core::{
+            ids::{Key, LimitId},
+            store::LimitKind,
+            time::WindowId,
+        };
+
+        let check = |(caller, denied)| {
+            let key = Key { caller: Caller([caller, 0]), limit: LimitId(1) };
+            let charge = OpKind::Charge { cost: 1, hold: None };
+            let plain = Operation::new(key, WindowId(1), LimitKind::Count, charge);
+            StoreCommand::new(vec![Operation { denied, ..plain }])
+        };
+        let commands = [(1, 0), (1, 5), (2, 0), (1, 0)].map(check);
+        let call = StepCall::new(&commands.each_ref());
+        assert_eq!(call.commands.iter().map(|(_, at, _)| *at).collect::<Vec<_>>(), [0, 2, 1, 3]);
     }
 }

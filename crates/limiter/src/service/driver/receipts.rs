@@ -1,5 +1,7 @@
 //! Issues the receipts of checks under limits with `free_statuses`, and refunds them.
 
+use std::slice;
+
 use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions, Decision, Receipt},
     ids::CallerHasher,
@@ -75,13 +77,12 @@ impl Limiter {
 
         // A refund's reply lacks the counts, which only a caller whose plan has changed needs.
         let names = &inner.callers.names;
-        let mut changed = receipt.limits_with_overage(&policies);
-        changed.retain(|limit| names.cached(limit.caller.without_anchor()).has_several_terms());
-        if !changed.is_empty()
-            && let Ok(verdicts) = self.peek(&changed).await
-        {
-            // The region's other nodes may be refunding such requests too, and their units cannot be told apart.
-            names.observe_refund(&verdicts, inner.region, u64::MAX);
+        for limit in receipt.limits_with_overage(&policies, inner.engine.cluster_time(now)) {
+            if names.cached(limit.caller.without_anchor()).has_several_terms()
+                && let Ok(verdicts) = self.peek(slice::from_ref(&limit)).await
+            {
+                names.observe_refund(&verdicts, inner.region, limit.cost);
+            }
         }
         Ok(RefundOutcome { charged: response.charged, degraded: response.decision.degraded })
     }
