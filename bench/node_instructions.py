@@ -43,7 +43,7 @@ BUDGETS = {
     "the same as a line, as clients send it": 68,
     "a lone billed check": 102,
     "the same with `days` and `free_statuses`": 105,
-    "a gRPC call, with 128 in flight": 88,
+    "a gRPC call, with 128 in flight": 90,
 }
 
 

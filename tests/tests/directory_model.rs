@@ -160,7 +160,7 @@ impl History {
             1 => customer.keys = vec![format!("key-{once}")],
             2 => drop(customer.keys.pop()),
             3 if customer.bad_row.is_none() => {
-                customer.bad_row = ["pro,2026-09-09,", "pro,,5k"].choose(&mut self.random).copied()
+                customer.bad_row = ["pro,2026-09-09,", "pro,,5k"].choose(&mut self.random).copied();
             }
             4 => {
                 let quota = 500_000 + self.step;

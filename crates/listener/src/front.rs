@@ -12,10 +12,7 @@ use std::{
 use axum::{
     Router,
     extract::Request,
-    http::{
-        HeaderName, HeaderValue, Method, StatusCode,
-        header::{CONTENT_TYPE, ORIGIN},
-    },
+    http::{HeaderName, HeaderValue, Method, StatusCode, header::ORIGIN},
     response::{IntoResponse as _, Response},
 };
 use data_encoding::HEXLOWER;
@@ -165,12 +162,6 @@ impl Future for WithRequestId {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(mut response) = ready!(Pin::new(&mut self.inner).poll(cx));
-        // No gRPC client reads it, and HTTP/2 would spend a twentieth of the call on compressing it.
-        let is_grpc =
-            response.headers().get(CONTENT_TYPE).is_some_and(|it| it == "application/grpc");
-        if is_grpc && self.id.is_none() {
-            return Poll::Ready(Ok(response));
-        }
         let id = self.id.take().unwrap_or_else(|| {
             HeaderValue::from_bytes(&new_id()).expect("hexadecimal digits are visible ASCII")
         });

@@ -127,6 +127,21 @@ async fn a_denied_command_creates_no_record_under_its_other_limits() {
     let neighbor =
         Operation { key: Key { limit: LimitId(2), ..exhausted.key }, ..exhausted.clone() };
 
+    let count_records = async || {
+        let mut records = 0;
+        for server in 0..3 {
+            records += s.servers().server(server).records().await.len();
+        }
+        records
+    };
+
+    // A caller's first denial is charged in turn, so it may leave a refunded record. The rest of its flood must not.
+    let mut first = charges(&s, 1);
+    [0, 2].into_iter().for_each(|at| first[at].key.limit = LimitId(3));
+    assert!(!admitted(&s.outcome(first.clone()).await));
+    let before = count_records().await;
+    assert!(!admitted(&s.outcome(first).await));
+
     // Across three servers, and then within one.
     for operations in [charges(&s, 1), vec![neighbor, exhausted]] {
         for (limit_kind, hold, idempotency) in [
@@ -141,11 +156,7 @@ async fn a_denied_command_creates_no_record_under_its_other_limits() {
             let reply = s.store.apply(&command).await.expect("a reply");
             assert!(matches!(reply, StoreReply::Done { admitted: false, .. }), "{reply:?}");
 
-            let mut records = 0;
-            for server in 0..3 {
-                records += s.servers().server(server).records().await.len();
-            }
-            assert_eq!(records, 1, "{command:?}");
+            assert_eq!(count_records().await, before, "{command:?}");
         }
     }
 }

@@ -33,29 +33,30 @@ pub(super) async fn yield_for_steps(steps: u64) {
 
 /// Groups checks into pipelines, in the order of their first checks. `callers` has those that each one charges.
 ///
-/// A caller's first check goes alone, since its reply may reveal a credit and then has it sent again.
+/// A pipeline is no longer than its caller's earlier ones together. So a first reply can reveal a credit, and a caller
+/// that is over its limit is soon denied without the store.
 pub(super) fn pipelines(
     callers: &[Vec<Caller>],
     may_share: impl Fn(usize) -> bool,
 ) -> Vec<Vec<usize>> {
     let mut latest: HashMap<Caller, usize> = HashMap::with_capacity(callers.len());
     let mut pipelines: Vec<Vec<usize>> = Vec::with_capacity(callers.len());
-    let mut is_open = Vec::with_capacity(callers.len());
+    let mut checks_before: Vec<usize> = Vec::with_capacity(callers.len());
     for (index, own) in callers.iter().enumerate() {
-        let previous = own.first().and_then(|caller| latest.get(caller).copied());
-        let can_join = |at: &usize| {
-            let checks = &pipelines[*at];
-            is_open[*at]
-                && checks.len() < MAX_PIPELINE
-                && callers[checks[0]] == *own
+        let is_alike = |at: &usize| {
+            let first = pipelines[*at][0];
+            callers[first] == *own
                 && own.iter().all(|caller| latest.get(caller) == Some(at))
-                && may_share(checks[0])
+                && may_share(first)
                 && may_share(index)
         };
-        if let Some(at) = previous.filter(can_join) {
+        let previous = own.first().and_then(|caller| latest.get(caller).copied()).filter(is_alike);
+
+        let has_room = |at: &usize| pipelines[*at].len() < checks_before[*at].min(MAX_PIPELINE);
+        if let Some(at) = previous.filter(has_room) {
             pipelines[at].push(index);
         } else {
-            is_open.push(own.iter().all(|caller| latest.contains_key(caller)));
+            checks_before.push(previous.map_or(0, |at| checks_before[at] + pipelines[at].len()));
             latest.extend(own.iter().map(|caller| (*caller, pipelines.len())));
             pipelines.push(vec![index]);
         }
@@ -244,13 +245,11 @@ mod tests {
 
     #[test]
     fn pipeline_never_overtakes_a_check_that_shares_a_caller() {
-        let checks = ["a", "a", "b", "a", "ab", "a", "ab", "ab", "", "", "x", "x", "x"];
+        let checks = ["a", "a", "a", "b", "a", "a", "ab", "a", "", "", "x", "x", "x", "x"];
         let callers = checks.map(|names| names.bytes().map(|it| Caller([it.into(), 0])).collect());
-        let found = pipelines(&callers, |index| checks[index] != "x");
-        assert_eq!(
-            found,
-            [&[0][..], &[1, 3], &[2], &[4], &[5], &[6, 7], &[8], &[9], &[10], &[11], &[12]]
-        );
+        let mut found = pipelines(&callers, |index| checks[index] != "x");
+        assert_eq!(found.remove(2), [2, 4]);
+        assert_eq!(found, [0, 1, 3, 5, 6, 7, 8, 9, 10, 11, 12, 13].map(|index| [index]));
     }
 
     #[tokio::test]

@@ -45,7 +45,7 @@ impl CustomerSettings {
             match (name.as_str(), value.strip_prefix("file:")) {
                 ("source", Some(path)) => *value = format!("file:{}", home.join(path).display()),
                 ("ca" | "cert" | "key" | "password_file", _) => {
-                    *value = home.join(&*value).display().to_string()
+                    *value = home.join(&*value).display().to_string();
                 }
                 _ => {}
             }

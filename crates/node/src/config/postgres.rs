@@ -95,7 +95,7 @@ impl PostgresServer {
                 }
                 Some(("sslrootcert", "system")) => {}
                 Some(("sslrootcert", path)) => {
-                    tls.ca = Some(directory.join(&*percent_decode_str(path).decode_utf8_lossy()))
+                    tls.ca = Some(directory.join(&*percent_decode_str(path).decode_utf8_lossy()));
                 }
                 _ => parameters.push(parameter),
             }

@@ -281,7 +281,7 @@ impl CustomerRow {
             match found.values().find(|(column, _)| column == name) {
                 Some((_, own)) if !own.is_empty() => *value = own.as_bytes(),
                 own if own.is_some() || found.snapshot.is_claim(name, trusted) => {
-                    *value = NO_VALUE.as_bytes()
+                    *value = NO_VALUE.as_bytes();
                 }
                 _ if let Some(form) = found.key_form
                     && *name == found.directory.by =>

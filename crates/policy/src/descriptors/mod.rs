@@ -99,7 +99,7 @@ impl Descriptors {
         let mut keys = BTreeSet::new();
         for domain in &self.domains {
             domain.root.visit(&mut Vec::new(), &mut |path| {
-                keys.extend(path.last().map(|node| &*node.key))
+                keys.extend(path.last().map(|node| &*node.key));
             });
         }
         keys

@@ -136,7 +136,7 @@ impl ImportFile {
         for (column, &value) in header.columns.iter().zip(record) {
             match column {
                 Column::Used => {
-                    row.used = parse_units("used", &plain_number(value).unwrap_or_default())?
+                    row.used = parse_units("used", &plain_number(value).unwrap_or_default())?;
                 }
                 Column::Attribute(name) if !header.is_export => {
                     let quota = plain_number(value)

@@ -157,7 +157,7 @@ impl NodeCustomers {
     ) {
         let database = async {
             #[cfg(feature = "postgres")]
-            self.follow_database(announce).await;
+            Box::pin(self.follow_database(announce)).await;
         };
         tokio::join!(self.follow_all(requests, control, announce), database);
     }
