@@ -313,16 +313,22 @@ class Client:
             slot.renew_every(renewal_interval(decision, _calls.SLOT_TTL_SECONDS))
         return replace(decision, _slot=slot)
 
-    def _conclude(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
+    def _bridge_outage(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
         """Keeps denials in force while no node responds, and bills later what fails open."""
         if request.path == "/v1/check":
             decision = self._denials.apply(request.body, decision)
         if fails_open and decision._may_fail_open:
-            self._fail_open_log.warn(f"failing open, so limits are not enforced: {decision.error}")
             deliver = once(partial(self._backlog.add, request, decision._was_sent))
             if not will_finish():
                 deliver(200)
-            return Decision("unavailable", 200, error=decision.error, _finish=deliver)
+            return replace(decision, _finish=deliver)
+        return decision
+
+    def _conclude(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
+        decision = self._bridge_outage(request, decision, fails_open)
+        if fails_open and decision._may_fail_open:
+            self._fail_open_log.warn(f"failing open, so limits are not enforced: {decision.error}")
+            return Decision("unavailable", 200, error=decision.error, _finish=decision._finish)
         if decision.error:
             self._log.warn(f"a check is {decision.outcome}: {decision.error}")
         return decision
