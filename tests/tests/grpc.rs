@@ -290,7 +290,8 @@ async fn waits_for_frozen_store_until_grpc_deadline() {
     let ann = [descriptor("user", "ann", Some(0))];
     assert_eq!(channel.check(&ann).await.unwrap().overall_code(), Passes);
     redis.pause().unwrap();
-    for (timeout, millis) in [(None, 15), (Some(Duration::from_millis(200)), 195)] {
+    // A check is shed at half its deadline if earlier calls, which may be background work, have filled the send window.
+    for (timeout, millis) in [(None, 7), (Some(Duration::from_millis(200)), 95)] {
         let began = Instant::now();
         let response = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
         // The store timeout would only have fired after 5 s.

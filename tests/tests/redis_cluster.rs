@@ -83,7 +83,11 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
                 redis.move_slot(slot, from, (from + 1) % 3).await;
             }
         }
-        ensure(is_spent(), || format!("{moves} moves"))
+        let progress = |all: &LoadResults| {
+            let responses: u64 = all.clients.iter().map(|client| client.responses).sum();
+            format!("{} of {responses} admitted, {:?} degraded", all.admitted(), all.degraded)
+        };
+        ensure(is_spent(), || format!("{moves} moves, {}", load.read(progress)))
     })
     .await;
     assert!(moves > 0, "all was spent before a slot began to move");

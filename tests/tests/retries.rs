@@ -79,6 +79,37 @@ async fn a_retry_charges_only_what_its_first_attempt_has_not() {
 }
 
 #[tokio::test]
+async fn the_ids_of_past_seconds_are_read_only_once() {
+    const LIST_BYTES: usize = 80_000;
+    let cluster = start().await;
+    let (node, redis) = (cluster.node("eu-0"), cluster.redis("eu"));
+    let bytes_sent = async || {
+        let info: String = redis.command(&["INFO", "stats"]).await.unwrap();
+        let line = info.lines().find_map(|line| line.strip_prefix("total_net_output_bytes:"));
+        line.unwrap().parse::<usize>().unwrap()
+    };
+    assert_eq!(send(node, "/v1/check", 1, None, body("k", 1)).await, 200);
+
+    // Other callers' checks fill the lists of three earlier seconds.
+    let lists: Vec<String> = redis.command(&["KEYS", "*checks*"]).await.unwrap();
+    let (letter, stem) = lists[0].as_bytes().split_last().unwrap();
+    for age in 2..5 {
+        let name = [stem, &[b'a' + (letter - b'a' + 16 - age) % 16]].concat();
+        let append = ["APPEND", str::from_utf8(&name).unwrap(), &"x".repeat(LIST_BYTES)];
+        redis.command::<usize>(&append).await.unwrap();
+    }
+
+    let mut sent = Vec::new();
+    for id in [1, 2, 2, 1] {
+        assert_eq!(send(node, "/v1/check", id, Some("0"), body("k", 1)).await, 200);
+        sent.push(bytes_sent().await);
+    }
+    assert!(sent[0] > 3 * LIST_BYTES && sent[3] - sent[0] < LIST_BYTES, "{sent:?}");
+    assert_eq!(used(node, "k").await, 2);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn each_line_has_its_own_id() {
     let cluster = start().await;
     let [first, second] = ["eu-0", "eu-1"].map(|name| cluster.node(name));

@@ -178,9 +178,10 @@ impl Catalog<'_> {
     pub async fn find_annotations(
         self,
         limit: LimitId,
-        slice: CallerSlice,
+        slice: impl Into<SliceRange>,
         text: &[u8],
     ) -> Result<Vec<(Caller, Vec<u8>)>, StoreError> {
+        let slice = slice.into();
         match self {
             Self::Memory(memory) => {
                 // Yield so that searching all slices does not starve checks.

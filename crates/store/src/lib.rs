@@ -21,8 +21,8 @@ pub use memory::MemoryStore;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use redis::fuzz_reply;
 pub use redis::{
-    LoginError, LoginFileError, LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl,
-    ServerFindings, SideConnection, StaticScript, UrlError, hash_tag,
+    CheckIdLists, LoginError, LoginFileError, LuaScript, RedisSettings, RedisStore,
+    RedisTlsConnector, RedisUrl, ServerFindings, SideConnection, StaticScript, UrlError, hash_tag,
 };
 pub use space::{Evictions, KeyShares};
 pub use throttled_log::ThrottledLog;
@@ -71,7 +71,7 @@ impl Store {
 
     /// Whether these records are all in one shard, so that one call can apply a command to them.
     pub fn is_one_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
-        self.redis().is_none_or(|redis| redis.is_one_shard(keys))
+        self.redis().is_none_or(|redis| redis.only_shard(keys).is_some())
     }
 
     /// The time that the store is allowed for a call: `store.timeout`, or zero for the memory store.

@@ -40,6 +40,17 @@ impl CallTerms {
     }
 }
 
+/// The jobs that a job may share a call with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Batching {
+    /// None.
+    Alone,
+    /// Other commands without merges.
+    Commands,
+    /// The merges of this flow, since one that a full server rejects fails its whole call.
+    Merges(Flow),
+}
+
 /// A command or script call for one shard. `T` is whatever the driver needs to run it.
 #[derive(Debug)]
 pub struct Job<T> {
@@ -51,8 +62,8 @@ pub struct Job<T> {
     pub deadline: Option<Deadline>,
     /// Its estimated [cost](StoreCommand::cost).
     pub cost: u32,
-    /// Whether it may share a call with other jobs.
-    pub is_batchable: bool,
+    /// The jobs that it may share a call with.
+    pub batching: Batching,
     /// The driver's state.
     pub payload: T,
 }
@@ -60,21 +71,24 @@ pub struct Job<T> {
 impl Job<()> {
     /// Describes a command whose records are all in `shard`.
     pub fn command(shard: StoreShard, command: &StoreCommand, terms: CallTerms) -> Self {
-        // A merge that a full server rejects fails its whole call.
-        let is_batchable = command.operations.first().is_some_and(|op| op.op_kind != OpKind::Merge);
         let CallTerms { flow, deadline } = terms;
-        Self { shard, flow, deadline, cost: command.cost(), is_batchable, payload: () }
+        let batching = match command.operations.first().map(|first| first.op_kind) {
+            None => Batching::Alone,
+            Some(OpKind::Merge) => Batching::Merges(flow),
+            Some(_) => Batching::Commands,
+        };
+        Self { shard, flow, deadline, cost: command.cost(), batching, payload: () }
     }
 
     /// Describes a background call that is not a command, such as the read of a page.
     pub const fn script(shard: StoreShard, flow: Flow, cost: u32) -> Self {
-        Self { shard, flow, deadline: None, cost, is_batchable: false, payload: () }
+        Self { shard, flow, deadline: None, cost, batching: Batching::Alone, payload: () }
     }
 
     /// Attaches the driver's state.
     pub const fn with<T>(self, payload: T) -> Job<T> {
-        let Self { shard, flow, deadline, cost, is_batchable, payload: () } = self;
-        Job { shard, flow, deadline, cost, is_batchable, payload }
+        let Self { shard, flow, deadline, cost, batching, payload: () } = self;
+        Job { shard, flow, deadline, cost, batching, payload }
     }
 }
 

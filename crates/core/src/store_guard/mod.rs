@@ -33,7 +33,7 @@
 
 pub use failure::StoreFailure;
 pub use flow::{Flow, LimitSet};
-pub use job::{CallTerms, Deadline, Job};
+pub use job::{Batching, CallTerms, Deadline, Job};
 pub use known_callers::KnownCallers;
 pub use scheduler::{
     ScheduledCall, Scheduler, SchedulerAction, SchedulerSettings, SchedulerStatus,

@@ -5,7 +5,7 @@ use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 use rand::Rng;
 
 use super::{
-    Flow, Job, StoreFailure,
+    Batching, Flow, Job, StoreFailure,
     breaker::{
         Breaker, BreakerPermit, BreakerSettings, BreakerState, BreakerTransition, CallOutcome,
         TripReason,
@@ -254,13 +254,15 @@ impl<T> Scheduler<T> {
     fn next_call(&mut self, now: MonoTime) -> Option<SchedulerAction<T>> {
         self.queue.resume(now);
         let has_full_batch = self.queue.heads().any(|(job, length)| {
-            let is_check = job.is_batchable && job.deadline.is_some();
+            let is_check = job.batching == Batching::Commands && job.deadline.is_some();
             is_check && job.cost as usize * length >= MAX_CALL_COST as usize
         });
         let first = self.queue.pop(|shard| self.window.is_open(now, shard, has_full_batch))?;
-        let Job { shard, flow, is_batchable, deadline, .. } = first.job;
-        let max_cost =
-            if is_batchable { self.window.max_batch_cost(self.queue.waiting_shards()) } else { 0 };
+        let Job { shard, flow, batching, deadline, .. } = first.job;
+        let max_cost = match batching {
+            Batching::Alone => 0,
+            _ => self.window.max_batch_cost(self.queue.waiting_shards()),
+        };
 
         let mut payloads = Vec::new();
         let mut permits = Vec::new();
@@ -275,7 +277,8 @@ impl<T> Scheduler<T> {
 
             next = self.queue.pop_from(shard, |job| {
                 // Background work that filled up the calls of checks would exceed its share and delay their replies.
-                let is_alike = job.is_batchable && job.deadline.is_some() == deadline.is_some();
+                let is_alike =
+                    job.batching == batching && job.deadline.is_some() == deadline.is_some();
                 is_alike && cost + job.cost <= max_cost
             });
         }

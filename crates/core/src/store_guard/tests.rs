@@ -281,3 +281,23 @@ fn single_use_keys_do_not_displace_returning_callers() {
     assert!(false_positives < 10, "{false_positives}");
     assert!((0..48).all(is_known));
 }
+
+#[test]
+fn merges_share_a_call_only_with_merges_of_their_flow() {
+    let calls_for = |jobs: &[(Flow, OpKind)]| {
+        let (mut scheduler, now) = (Region::new(1, 1, Micros::ZERO).nodes.remove(0), MonoTime(0));
+        for &(flow, op_kind) in jobs {
+            let mut command = charge(0, &[0]);
+            command.operations[0].op_kind = op_kind;
+            let job = Job::command(StoreShard(0), &command, CallTerms::background(flow));
+            scheduler.submit(now, job.with(Request { flow, cost: 1, arrival: now })).unwrap();
+        }
+        let actions = core::iter::from_fn(|| scheduler.poll(now));
+        actions.filter(|action| matches!(action, SchedulerAction::Send(..))).count()
+    };
+
+    let merge = (Flow::Catalog, OpKind::Merge);
+    assert_eq!(calls_for(&[merge, merge]), 1);
+    assert_eq!(calls_for(&[merge, (Flow::Backlog, OpKind::Merge)]), 2);
+    assert_eq!(calls_for(&[merge, (Flow::Catalog, OpKind::Peek)]), 2);
+}

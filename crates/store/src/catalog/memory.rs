@@ -16,7 +16,7 @@ use tidegate_system::clock::SystemClock;
 
 use super::{
     Annotation, CallerSlice, LeasedEvent, MARKS, MAX_EVENTS, MAX_RANKED, NewEvent, OVERRIDE_PAGES,
-    Scoring,
+    Scoring, SliceRange,
 };
 use crate::{StoreError, changed::Changed};
 
@@ -132,15 +132,15 @@ impl MemoryCatalog {
     pub(crate) fn find_annotations(
         &self,
         limit: LimitId,
-        slice: CallerSlice,
+        range: SliceRange,
         text: &[u8],
     ) -> Vec<(Caller, Vec<u8>)> {
-        let (now, table) = (self.clock.store_time(), self.annotations[slice.0].lock());
+        let (now, table) = (self.clock.store_time(), self.annotations[range.slice().0].lock());
         let has_text = |bytes: &[u8]| {
             text.is_empty() || bytes.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
         };
         let found = table.iter().filter(|(key, (expires, bytes))| {
-            key.limit == limit && *expires > now && has_text(bytes)
+            key.limit == limit && range.contains(key.caller) && *expires > now && has_text(bytes)
         });
         found.map(|(key, (_, bytes))| (key.caller, bytes.to_vec())).collect()
     }

@@ -114,6 +114,43 @@ impl From<CallerSlice> for SliceRange {
     }
 }
 
+/// Divides a slice into ranges of a few thousand callers, so that no step of a scan grows with their number.
+#[derive(Debug, Clone, Copy)]
+pub struct SliceWalk {
+    next: Option<SliceRange>,
+    /// The parts that hold about [`CALLERS`](Self::CALLERS), judging by the last range.
+    parts: usize,
+}
+
+impl SliceWalk {
+    /// A node decodes this many in a few milliseconds.
+    const CALLERS: usize = 4_096;
+
+    /// Begins with a single part.
+    pub fn new(slice: CallerSlice) -> Self {
+        Self { next: None, parts: 1 }.on_to(slice)
+    }
+
+    /// Begins another slice of the same callers.
+    #[must_use]
+    pub fn on_to(self, slice: CallerSlice) -> Self {
+        Self { next: SliceRange::new(SliceRange::from(slice).first, self.parts), ..self }
+    }
+
+    /// The range to read, or `None` at the end of the slice.
+    pub const fn range(self) -> Option<SliceRange> {
+        self.next
+    }
+
+    /// Moves past a range in which this many callers were found.
+    pub fn advance(&mut self, callers: usize) {
+        let Some(read) = self.next else { return };
+        self.parts = Self::CALLERS * read.count / callers.max(1);
+        self.next = SliceRange::new(read.numbers().end, self.parts)
+            .filter(|next| next.slice() == read.slice());
+    }
+}
+
 /// A limit's live records in one slice. A caller may appear twice.
 #[derive(Debug)]
 pub struct SliceRecords {
@@ -164,4 +201,31 @@ pub struct LeasedEvent {
     pub(crate) until: StoreTime,
     /// The bytes that were queued.
     pub bytes: Vec<u8>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_walk_reads_each_part_once_and_few_callers_at_a_time() {
+        for (callers_per_part, steps) in
+            [(0, 64 + 1), (50, 64 + 1), (2_441, 4_096), (50_000, 4_096)]
+        {
+            let (mut walk, mut ranges) = (SliceWalk::new(CallerSlice::new(0)), Vec::new());
+            for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
+                walk = walk.on_to(slice);
+                while let Some(range) = walk.range() {
+                    assert_eq!(range.slice(), slice);
+                    assert!(
+                        range.count == 1 || range.count * callers_per_part <= SliceWalk::CALLERS
+                    );
+                    walk.advance(range.count * callers_per_part);
+                    ranges.push(range.numbers());
+                }
+            }
+            assert_eq!(ranges.len(), steps);
+            assert!(ranges.into_iter().flatten().eq(0..4_096));
+        }
+    }
 }

@@ -137,14 +137,14 @@ impl RedisStore {
     pub(crate) async fn find_annotations(
         &self,
         limit: LimitId,
-        slice: CallerSlice,
+        range: SliceRange,
         text: &[u8],
     ) -> Result<Vec<(Caller, Vec<u8>)>, StoreError> {
-        let shard = self.shard_of_slice(slice);
+        let shard = self.shard_of_slice(range.slice());
         let text = text.to_ascii_lowercase();
         let names = &self.shards[shard.index()].names;
-        let hashes: Vec<_> =
-            PartNumber::of_slice(limit, slice).into_iter().map(|part| names.part(part)).collect();
+        let parts = PartNumber::of_slice(limit, range.slice());
+        let hashes: Vec<_> = parts[range.parts()].iter().map(|part| names.part(*part)).collect();
         let mut rest = &*hashes;
         let mut within = 0;
         let mut annotations = BTreeMap::new();

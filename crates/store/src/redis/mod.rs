@@ -34,6 +34,7 @@ use address::{ClusterSeeds, Sentinels, ServerLocator};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use call::fuzz_reply;
 use call::{Sender, StepCall, StepResults};
+pub use check_ids::CheckIdLists;
 use cluster::ClusterRouter;
 use connection::RedisEndpoint;
 use evictions::KnownEvictions;
@@ -466,10 +467,7 @@ impl RedisStore {
 
     /// The shard of all callers of a command; `None` if there are several.
     pub(super) fn store_shard_of(&self, command: &StoreCommand) -> Option<StoreShard> {
-        let count = self.shards.len();
-        let mut shards = command.operations.iter().map(|o| StoreShard::of(o.key.caller, count));
-        let first = shards.next().unwrap_or_default();
-        shards.all(|shard| shard == first).then_some(first)
+        self.only_shard(command.operations.iter().map(|operation| &operation.key))
     }
 
     fn server_of(&self, shard: StoreShard) -> Result<Arc<Server>, StoreError> {

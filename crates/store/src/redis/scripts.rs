@@ -42,6 +42,7 @@ const FRAGMENTS: &[(&str, &str)] = files![
     "pages.lua",
     "part.lua",
     "space.lua",
+    "step/allowance.lua",
     "step/any.lua",
     "step/arguments.lua",
     "step/charge_record.lua",

@@ -13,17 +13,28 @@
 --#include step/arguments.lua
 --#include marker.lua
 --#include step/epoch.lua
+--#include value.lua
+
+-- Look after the hashes. Lua creates every function again in each call, so those that most calls do not need are made on
+-- demand.
+local part_functions
+local function parts()
+  if part_functions then return part_functions end
+  --#include part.lua
+  --#include step/parts.lua
+  --#include step/allowance.lua
+  part_functions = {
+    list = list_part, keep = keep_part, has_space = has_space, is_protected = is_protected, accepts_caller = accepts_caller,
+  }
+  return part_functions
+end
 
 -- Read and write values. Each holds all records of one caller.
---#include value.lua
---#include part.lua
---#include step/parts.lua
 --#include step/values.lua
 --#include step/write_value.lua
 --#include step/last_tenth.lua
 
--- Decide the fast path's charges to one value. Lua creates every function again in each call, so those that most calls
--- do not need are made on demand.
+-- Decide the fast path's charges to one value.
 --#include step/terms.lua
 local function make_charge_record()
   --#include step/extended.lua

@@ -206,8 +206,8 @@ pub(crate) enum ProfileQuery {
     Adopt(Batch),
     /// Histories in which a node of the same region has stored a change of terms.
     ChangedTerms(Batch),
-    /// Requests the profiles of a slice that do not match the sender's digest.
-    Diff { policy: u64, slice: u8, digest: BTreeMap<u64, u64> },
+    /// Requests the profiles that do not match the sender's digest, in these parts of one slice.
+    Diff { policy: u64, parts: Range<usize>, digest: BTreeMap<u64, u64> },
 }
 
 /// Encoded histories, each with its caller ID and its policy's ID from `names_of`.

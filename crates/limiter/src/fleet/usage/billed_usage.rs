@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::{ids::Caller, policy::BilledCount, store::Record};
-use tidegate_store::catalog::CallerSlice;
+use tidegate_store::catalog::{CallerSlice, SliceWalk};
 
 use crate::fleet::{
     Fleet, QueryError,
@@ -60,10 +60,16 @@ impl Fleet {
         // Usage that this node writes during the scan may land in a slice that was already read.
         let was_behind = self.is_behind();
         let catalog = self.limiter().store().catalog();
-        for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-            for id in [count.id, count.id.unlimited()] {
-                if catalog.records(id, slice).await?.iter().any(is_used) {
-                    return Ok(true);
+        for id in [count.id, count.id.unlimited()] {
+            let mut walk = SliceWalk::new(CallerSlice::new(0));
+            for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
+                walk = walk.on_to(slice);
+                while let Some(range) = walk.range() {
+                    let records = catalog.records(id, range).await?;
+                    if records.iter().any(is_used) {
+                        return Ok(true);
+                    }
+                    walk.advance(records.len());
                 }
             }
         }

@@ -15,7 +15,7 @@ use tidegate_core::{
     policy::{Policy, Scope},
     store_guard::Flow,
 };
-use tidegate_store::catalog::CallerSlice;
+use tidegate_store::catalog::{CallerSlice, SliceRange, SliceWalk};
 use tokio::time::{self, Instant};
 use tracing::debug;
 
@@ -41,8 +41,8 @@ const MAX_BATCHES_IN_FLIGHT: usize = 4;
 const MAX_DIFFS_IN_FLIGHT: usize = 8;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of hashes in a slice's digest. With ten million callers, each covers about 150.
-const DIGEST_GROUPS: u64 = 1024;
+/// The number of hashes in the digest of a range, which has a few thousand callers.
+const DIGEST_GROUPS: u64 = 256;
 /// The pause between non-urgent slice repairs, as a multiple of the last repair's duration.
 const PAUSE_FACTOR: u32 = 100;
 /// A slice that lacked this many profiles shows that pushes have been dropped, as in a burst of new callers.
@@ -59,6 +59,9 @@ struct Repair {
     /// The number of profiles that it changed.
     changes: usize,
 }
+
+/// The last walk through each policy's profiles, which tells how large a range of them may be.
+type Walks = BTreeMap<u64, SliceWalk>;
 
 impl Fleet {
     pub(crate) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
@@ -80,8 +83,11 @@ impl Fleet {
             ProfileQuery::ChangedTerms(batch) => {
                 unpack(batch).for_each(|update| limiter.callers().names.end_runs(update));
             }
-            ProfileQuery::Diff { policy, slice, digest: remote } => {
-                let mut batch = self.read_profiles(*policy, *slice).await?;
+            ProfileQuery::Diff { policy, parts, digest: remote } => {
+                let Some(range) = SliceRange::new(parts.start, parts.len()) else {
+                    return Ok(Batch::new());
+                };
+                let mut batch = self.read_profiles(*policy, range).await?;
                 let local = digest(&batch);
                 batch.retain(|(id, ..)| local.get(&group_of(id)) != remote.get(&group_of(id)));
                 return Ok(batch);
@@ -114,6 +120,7 @@ impl Fleet {
     /// Pulls profiles that are missing from the local store, one slice at a time. Never returns.
     pub(crate) async fn repair_profiles(&self) {
         let mut slice: u8 = rand::random();
+        let mut walks = Walks::new();
         let mut last_state = None;
         let mut urgent_slices = 0_usize;
         let mut untried_slices = 0_usize;
@@ -134,7 +141,7 @@ impl Fleet {
 
             let started = Instant::now();
             slice = slice.wrapping_add(1);
-            let result = self.repair_slice(&regions, slice).await;
+            let result = self.repair_slice(&regions, slice, &mut walks).await;
             let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
             let region_time = started.elapsed().min(TICK) * nodes;
             due = Instant::now() + (region_time * PAUSE_FACTOR).max(TICK);
@@ -202,11 +209,25 @@ impl Fleet {
     }
 
     /// Compares several policies at a time, because each takes a round trip to the farthest region.
-    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<Repair, RegionError> {
+    async fn repair_slice(
+        &self,
+        regions: &[String],
+        slice: u8,
+        walks: &mut Walks,
+    ) -> Result<Repair, RegionError> {
         let policies = self.policies_to_repair(regions, slice).await;
+        let slice = CallerSlice::new(slice.into());
+        let walk_of = |policy| {
+            walks.get(&policy).map_or_else(|| SliceWalk::new(slice), |last| last.on_to(slice))
+        };
+        *walks = policies.into_iter().map(|policy| (policy, walk_of(policy))).collect();
+
         let mut total = Repair::default();
-        for chunk in policies.chunks(MAX_DIFFS_IN_FLIGHT) {
-            let repairs = chunk.iter().map(|policy| self.repair_policy(regions, *policy, slice));
+        for chunk in Vec::from_iter(walks).chunks_mut(MAX_DIFFS_IN_FLIGHT) {
+            let repairs: Vec<_> = chunk
+                .iter_mut()
+                .map(|(policy, walk)| self.repair_policy(regions, **policy, walk))
+                .collect();
             let repairs: Vec<_> = join_all(repairs).await.into_iter().collect::<Result<_, _>>()?;
             total.is_partial |= repairs.iter().any(|repair| repair.is_partial);
             total.changes += repairs.iter().map(|repair| repair.changes).sum::<usize>();
@@ -240,38 +261,43 @@ impl Fleet {
         &self,
         regions: &[String],
         policy: u64,
-        slice: u8,
+        walk: &mut SliceWalk,
     ) -> Result<Repair, RegionError> {
-        let read_started = Instant::now();
-        let digest = digest(&self.read_profiles(policy, slice).await?);
-        let read_time = read_started.elapsed();
+        let mut repair = Repair::default();
+        let mut regions = regions.to_vec();
+        while let Some(range) = walk.range() {
+            let read_started = Instant::now();
+            let own = self.read_profiles(policy, range).await?;
+            repair.store_time += read_started.elapsed();
 
-        let query = RegionQuery::Profiles(ProfileQuery::Diff { policy, slice, digest });
-        let mut responses = self.gather::<Batch>(regions, &query, DIFF_TIMEOUT).await;
+            let diff = ProfileQuery::Diff { policy, parts: range.numbers(), digest: digest(&own) };
+            let mut responses =
+                self.gather::<Batch>(&regions, &RegionQuery::Profiles(diff), DIFF_TIMEOUT).await;
+            if responses.responded.is_empty()
+                && let Some((_, error)) = responses.missing.pop()
+            {
+                return Err(RegionError::Remote(error));
+            }
+            // A region that has failed would make each further range wait for its timeout.
+            regions.retain(|region| responses.missing.iter().all(|(missing, _)| missing != region));
+            repair.is_partial |= !responses.missing.is_empty();
 
-        let merge_started = Instant::now();
-        let mut changes = 0;
-        for (_, batch) in &responses.responded {
-            changes += self.merge_profiles(batch).await?;
+            let merge_started = Instant::now();
+            let mut callers = own.len();
+            for (_, batch) in &responses.responded {
+                repair.changes += self.merge_profiles(batch).await?;
+                // After a loss of data, only the other regions show how many there are.
+                callers = callers.max(batch.len());
+            }
+            repair.store_time += merge_started.elapsed();
+            walk.advance(callers);
         }
-        if responses.responded.is_empty()
-            && let Some((_, error)) = responses.missing.pop()
-        {
-            return Err(RegionError::Remote(error));
-        }
-
-        Ok(Repair {
-            is_partial: !responses.missing.is_empty(),
-            store_time: read_time + merge_started.elapsed(),
-            changes,
-        })
+        Ok(repair)
     }
 
-    async fn read_profiles(&self, policy: u64, slice: u8) -> Result<Batch, RegionError> {
+    async fn read_profiles(&self, policy: u64, range: SliceRange) -> Result<Batch, RegionError> {
         let catalog = self.limiter().store().catalog();
-        let annotations =
-            catalog.find_annotations(LimitId(policy), CallerSlice::new(slice.into()), b"");
-        let annotations = annotations.await?;
+        let annotations = catalog.find_annotations(LimitId(policy), range, b"").await?;
         // Leaving out an unreadable history also keeps it from spreading.
         let is_readable = |(caller, bytes): &(Caller, Vec<u8>)| {
             let key = Key { caller: *caller, limit: LimitId(policy) };

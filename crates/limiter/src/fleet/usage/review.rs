@@ -12,7 +12,10 @@ use tidegate_core::{
     store::Record,
     time::{Anchor, ClusterTime, Micros},
 };
-use tidegate_store::{StoreError, catalog::CallerSlice};
+use tidegate_store::{
+    StoreError,
+    catalog::{CallerSlice, SliceRange, SliceWalk},
+};
 use tidegate_system::clock;
 use tokio::time;
 
@@ -114,9 +117,23 @@ impl Fleet {
         limit: &Limit,
         slice: CallerSlice,
     ) -> Result<(), StoreError> {
+        let mut walk = SliceWalk::new(slice);
+        while let Some(range) = walk.range() {
+            walk.advance(self.review_range(policy, limit, range).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of labeled callers in the range.
+    async fn review_range(
+        &self,
+        policy: &Policy,
+        limit: &Limit,
+        range: SliceRange,
+    ) -> Result<usize, StoreError> {
         let catalog = self.limiter().store().catalog();
         let now = self.limiter().cluster_time();
-        let names = catalog.find_annotations(names_of(&policy.id), slice, b"").await?;
+        let names = catalog.find_annotations(names_of(&policy.id), range, b"").await?;
         let terms: HashMap<_, _> = names
             .into_iter()
             .filter_map(|(caller, bytes)| {
@@ -126,13 +143,13 @@ impl Fleet {
             .collect();
 
         if terms.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
 
         let counts_apart = |terms: &CallerTerms| terms.quota.is_none() && !limit.can_exceed_quota();
         let applies_apart =
             |stored: &Caller| terms.get(&stored.without_anchor()).is_some_and(counts_apart);
-        let own = catalog.readable_records(limit.id, slice).await?.readable;
+        let own = catalog.readable_records(limit.id, range).await?.readable;
         let mut records: HashMap<_, _> =
             own.into_iter().filter(|(stored, _)| !applies_apart(stored)).collect();
 
@@ -141,7 +158,7 @@ impl Fleet {
             limit.can_exceed_quota() && !self.limiter().engine().legacy_usage().is_empty();
         if has_legacy || terms.values().any(counts_apart) {
             for (stored, second) in
-                catalog.readable_records(limit.id.unlimited(), slice).await?.readable
+                catalog.readable_records(limit.id.unlimited(), range).await?.readable
             {
                 match records.get_mut(&stored) {
                     Some(own) if has_legacy => {
@@ -167,7 +184,8 @@ impl Fleet {
             (is_latest && has_local_usage(&record)).then_some((caller, terms, record))
         });
         let crossings = self.score_callers(policy, limit, callers, now);
-        self.raise_new(policy, limit, &crossings).await
+        self.raise_new(policy, limit, &crossings).await?;
+        Ok(terms.len())
     }
 
     /// Records each caller's score, and returns the callers that have reached a threshold.

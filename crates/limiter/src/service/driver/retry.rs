@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions},
-    store::{CheckId, StoreCommand},
+    store::{CheckId, STORE_SHARDS, StoreCommand, StoreShard},
     time::Micros,
 };
-use tidegate_store::{RedisStore, Store};
+use tidegate_store::{CheckIdLists, RedisStore, Store};
 use tidegate_system::clock;
 use tokio::{
     sync::Mutex,
@@ -19,7 +19,7 @@ use crate::service::CheckRequest;
 
 /// The first attempt's command may be on its way until its deadline. Waiting longer than this would time the retry out.
 const MAX_SETTLING_TIME: Duration = Duration::from_millis(400);
-/// A read takes eight bytes for each recent check, so retries share one, and there are at most ten a second.
+/// A read takes eight bytes for each check since the last, so retries share one, and there are at most ten a second.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -35,28 +35,29 @@ pub(super) fn is_unprotected(charging: Charging, command: &StoreCommand) -> bool
         && command.idempotency.is_some_and(|key| key.ttl < DELIVERY_KEY_TTL)
 }
 
-/// The latest read of the checks that Redis has charged.
+/// The checks that Redis has charged, by shard.
 #[derive(Default)]
-pub(super) struct ChargedChecks(Mutex<Option<Snapshot>>);
+pub(super) struct ChargedChecks([Mutex<ShardChecks>; STORE_SHARDS]);
 
-struct Snapshot {
-    began: Instant,
-    /// Sorted. `None` if the read failed.
-    ids: Option<Vec<CheckId>>,
+#[derive(Default)]
+struct ShardChecks {
+    lists: CheckIdLists,
+    /// When the latest read began, and whether it succeeded.
+    latest: Option<(Instant, bool)>,
 }
 
 impl ChargedChecks {
     /// Whether Redis has charged a check by now, or `None` if it cannot tell.
-    async fn contains(&self, redis: &RedisStore, id: CheckId) -> Option<bool> {
+    async fn contains(&self, redis: &RedisStore, shard: StoreShard, id: CheckId) -> Option<bool> {
         let asked = Instant::now();
-        let mut latest = self.0.lock().await;
-        if latest.as_ref().is_none_or(|snapshot| snapshot.began < asked) {
-            time::sleep_until(latest.as_ref().map_or(asked, |it| it.began + READ_INTERVAL)).await;
+        let ShardChecks { lists, latest } = &mut *self.0[shard.index()].lock().await;
+        if latest.is_none_or(|(began, _)| began < asked) {
+            time::sleep_until(latest.map_or(asked, |(began, _)| began + READ_INTERVAL)).await;
             let began = Instant::now();
-            let read = time::timeout(READ_TIMEOUT, redis.read_check_ids()).await;
-            *latest = Some(Snapshot { began, ids: read.ok().and_then(Result::ok) });
+            let read = time::timeout(READ_TIMEOUT, redis.update_check_ids(shard, lists)).await;
+            *latest = Some((began, matches!(read, Ok(Ok(())))));
         }
-        Some(latest.as_ref()?.ids.as_ref()?.binary_search(&id).is_ok())
+        latest.filter(|(_, has_succeeded)| *has_succeeded).map(|_| lists.contains(id))
     }
 }
 
@@ -85,9 +86,9 @@ impl Limiter {
         let Some(limits) = limits.ok().filter(is_at_risk) else { return Charging::All };
 
         let was_charged = match &*inner.store {
-            Store::Redis(redis) if redis.is_one_shard(limits.keys()) => {
+            Store::Redis(redis) if let Some(shard) = redis.only_shard(limits.keys()) => {
                 time::sleep(inner.deadline.min(MAX_SETTLING_TIME)).await;
-                inner.charged_checks.contains(redis, id).await
+                inner.charged_checks.contains(redis, shard, id).await
             }
             Store::Redis(_) | Store::Memory(_) => None,
         };

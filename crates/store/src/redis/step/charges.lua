@@ -34,7 +34,7 @@ local function charge_all(stream, first_key, ids)
     local head = sub(found, 1, FIRST_RECORD - 1)
     local admits, value, expiry = charge_value(head, found, FIRST_RECORD, plan, not admitted)
     local verdict = admitted and admits
-    if found == '' and value ~= '' and not accepts_caller(hash, caller, #value) then refused = (refused or '') .. caller end
+    if found == '' and value ~= '' and not parts().accepts_caller(hash, caller, #value) then refused = (refused or '') .. caller end
     if key < last_key then
       next_offset, verdict = charge(key + 1, last_key, index + 1, verdict, read_values(stream, 2, next_offset))
     elseif refused and verdict then

@@ -63,7 +63,7 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
   -- Applies a merge, and returns its result.
   local function merge(hash, caller, name, window_id, needed_expiry, quota, incoming, bucket_args)
     local found, stored_expiry = read_value(hash, caller)
-    if found == '' and not accepts_caller(hash, caller, RECORD_HEAD_BYTES + #incoming) then return {'NOSPACE' .. caller} end
+    if found == '' and not parts().accepts_caller(hash, caller, RECORD_HEAD_BYTES + #incoming) then return {'NOSPACE' .. caller} end
     local before, record, after = split_value(found, name)
 
     local expiry, kind, own_window_id, own_quota, used, previous, first_entry = 0, COMPACT, 0, 0, 0, 0, 1
@@ -103,7 +103,7 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
     end
 
     -- A merge that adds nothing is usually anti-entropy, which also restores an evicted list of hashes (parts.lua).
-    if growth == 0 then list_part(hash, KEYS[2]) end
+    if growth == 0 then parts().list(hash, KEYS[2]) end
     if new ~= record and expiry * 1000000 > now then
       local head = pack(VALUE_HEAD, VALUE_VERSION, expiry > stored_expiry and expiry or stored_expiry)
       write_value(hash, caller, head .. before .. new .. after, stored_expiry, expiry)

@@ -9,7 +9,7 @@ use tidegate_core::{
     ids::Caller,
     policy::{MAX_LABEL_BYTES, Policy},
 };
-use tidegate_store::catalog::CallerSlice;
+use tidegate_store::catalog::{CallerSlice, SliceWalk};
 use tokio::time::Instant;
 use unicode_normalization::{UnicodeNormalization as _, char::canonical_combining_class};
 
@@ -189,28 +189,33 @@ impl Fleet {
         until: Instant,
     ) -> Result<NameMatches, RegionError> {
         let mut found = Vec::new();
+        let mut walks = vec![SliceWalk::new(CallerSlice::new(0)); policies.len()];
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-            for policy in policies {
-                let _guard = self.reading.lock().await;
-                let catalog = self.limiter().store().catalog();
-                let annotations = catalog.find_annotations(names_of(&policy.id), slice, text);
-                let annotations = annotations.await?;
-                let profiles = annotations.iter().filter_map(|(id, bytes)| {
-                    Some((id, Profile::read(catalog, name_key(&policy.id, *id), bytes)?))
-                });
-                let matching = profiles.filter(|(_, profile)| {
-                    profile.shown_by(policy).values().any(|value| is_match(value))
-                });
-                let matching =
-                    matching.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
-                found.extend(matching.take(MAX_FOUND + 1));
-                let is_late = Instant::now() > until;
-                // An empty result would claim that there is no such caller.
-                if is_late && found.is_empty() {
-                    return Err(RegionError::SearchTimedOut(SEARCH_TIMEOUT));
-                }
-                if is_late || found.len() > MAX_FOUND {
-                    return Ok(NameMatches { found, more: true });
+            for (policy, walk) in policies.iter().zip(&mut walks) {
+                *walk = walk.on_to(slice);
+                while let Some(range) = walk.range() {
+                    let _guard = self.reading.lock().await;
+                    let catalog = self.limiter().store().catalog();
+                    let annotations = catalog.find_annotations(names_of(&policy.id), range, text);
+                    let annotations = annotations.await?;
+                    walk.advance(annotations.len());
+                    let profiles = annotations.iter().filter_map(|(id, bytes)| {
+                        Some((id, Profile::read(catalog, name_key(&policy.id, *id), bytes)?))
+                    });
+                    let matching = profiles.filter(|(_, profile)| {
+                        profile.shown_by(policy).values().any(|value| is_match(value))
+                    });
+                    let matching = matching
+                        .map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
+                    found.extend(matching.take(MAX_FOUND + 1));
+                    let is_late = Instant::now() > until;
+                    // An empty result would claim that there is no such caller.
+                    if is_late && found.is_empty() {
+                        return Err(RegionError::SearchTimedOut(SEARCH_TIMEOUT));
+                    }
+                    if is_late || found.len() > MAX_FOUND {
+                        return Ok(NameMatches { found, more: true });
+                    }
                 }
             }
         }

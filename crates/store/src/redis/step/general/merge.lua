@@ -82,7 +82,7 @@ local function make_merge()
   -- them all banned. Bans may take twice the share, so that a policy which has just filled it still bans.
   local function require_space_for_ban(key, size)
     local hash, value = KEYS[key], values[key]
-    if not is_protected(hash) and not has_space(hash, value.caller, #value.bytes + size, 2 * allowance) then
+    if not parts().is_protected(hash) and not parts().has_space(hash, value.caller, #value.bytes + size, 2 * allowance) then
       error('NOSPACE' .. value.caller, 0)
     end
   end
@@ -127,7 +127,7 @@ local function make_merge()
       require_space_for_ban(key, #record.bytes)
     end
     -- Meters contain a timestamp, so their bytes change on every merge.
-    if record.found and (growth == 0 or record.bytes == record.found) then list_part(KEYS[key], KEYS[2]) end
+    if record.found and (growth == 0 or record.bytes == record.found) then parts().list(KEYS[key], KEYS[2]) end
     put(record)
     write_values()
     return {numbers, {record.reply}}

@@ -281,7 +281,7 @@ local function require_space()
   if not has_new_caller then return end
   local refused = ''
   for key, value in next, values do
-    if value.growth and not accepts_caller(KEYS[key], value.caller, value.growth) then refused = refused .. value.caller end
+    if value.growth and not parts().accepts_caller(KEYS[key], value.caller, value.growth) then refused = refused .. value.caller end
   end
   if refused ~= '' then error('NOSPACE' .. refused, 0) end
 end
