@@ -55,12 +55,13 @@ fn load(region: &Cluster) -> CheckLoad {
     CheckLoad::closed(region.nodes(), &keys.iter().map(|key| ("/", &**key)).collect::<Vec<_>>())
 }
 
-/// Stops the load once the store has denied every client.
+/// Whether the store has denied every client. These policies fail closed, so any response that is neither admitted nor
+/// degraded is such a denial.
+fn is_spent(results: &LoadResults) -> bool {
+    results.clients.iter().all(|one| one.responses > one.admitted + one.degraded)
+}
+
 async fn stop_when_spent(load: CheckLoad) -> LoadResults {
-    // These policies fail closed, so any response that is neither admitted nor degraded is a store denial.
-    let is_spent = |results: &LoadResults| {
-        results.clients.iter().all(|one| one.responses > one.admitted + one.degraded)
-    };
     load.wait_until("the store refuses every client", is_spent).await;
     let results = load.stop().await;
     assert_eq!(results.errors + results.interrupted, 0, "{:?}", results.first_error);
@@ -74,7 +75,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     let region = region_on(&redis, POLICIES).await;
     let load = load(&region);
     let mut moves = 0;
-    let is_spent = || load.read(LoadResults::admitted) >= QUOTA * CALLERS as u64;
+    let is_spent = || load.read(is_spent);
     load.wait_until("there are records", |results| results.admitted() >= CALLERS as u64).await;
     eventually(SOON, "all is spent", async || {
         for from in 0..3 {
@@ -83,11 +84,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
                 redis.move_slot(slot, from, (from + 1) % 3).await;
             }
         }
-        let progress = |all: &LoadResults| {
-            let responses: u64 = all.clients.iter().map(|client| client.responses).sum();
-            format!("{} of {responses} admitted, {:?} degraded", all.admitted(), all.degraded)
-        };
-        ensure(is_spent(), || format!("{moves} moves, {}", load.read(progress)))
+        ensure(is_spent(), || format!("{moves} moves"))
     })
     .await;
     assert!(moves > 0, "all was spent before a slot began to move");
@@ -96,10 +93,10 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     // Each migration started a new epoch and a restore, neither of which may change the counts.
     redis.agree().await;
     for key in keys() {
-        assert_eq!(results.admitted_of("/", &key), QUOTA, "{key}");
         for node in region.nodes() {
             let used = node.usages(&[("api_key", &key)]).await.expect("answered");
-            assert_eq!(used[0]["used"].as_u64(), Some(QUOTA), "{key}: {used:?}");
+            let counts = (results.admitted_of("/", &key), used[0]["used"].as_u64());
+            assert_eq!(counts, (QUOTA, Some(QUOTA)), "{key}: {used:?}");
         }
     }
     region.stop().await;

@@ -1,4 +1,4 @@
-//! Mounts tonic's codec on axum routes.
+//! Reads and answers gRPC calls on axum routes.
 //!
 //! Tonic's generated servers would read outside the listener's memory budget. They would also fail an oversized call
 //! with an error, after which Envoy admits the request by default.
@@ -19,11 +19,11 @@ use tidegate_listener::{
     problem::HttpProblem,
 };
 use tonic::{
-    Status, Streaming,
+    Status,
     codec::{BufferSettings, EncodeBody},
     metadata::GRPC_CONTENT_TYPE,
 };
-use tonic_prost::{ProstDecoder, ProstEncoder};
+use tonic_prost::ProstEncoder;
 
 /// Tonic's default of 8 KiB is more than the listener budgets for each unsent response.
 const INITIAL_BUFFER_BYTES: usize = 512;
@@ -60,22 +60,18 @@ impl GrpcCall {
     }
 
     /// Decodes the request. Fails unless it is exactly one valid, uncompressed message.
-    pub async fn message<M: Message + Default + 'static>(&self) -> Result<M, Status> {
+    pub fn message<M: Message + Default>(&self) -> Result<M, Status> {
         let body = self.body.as_ref().map_err(|problem| Status::unavailable(&problem.detail))?;
-        // Tonic reports all of these client errors as INTERNAL.
-        let invalid = |status: Status| match body.first() {
-            Some(1) => {
-                Status::unimplemented("compression is not supported: turn it off in the client")
+        // A message follows its compression flag and its length.
+        match body.split_first_chunk() {
+            Some((&[0, a, b, c, d], message))
+                if u32::from_be_bytes([a, b, c, d]) as usize == message.len() =>
+            {
+                M::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))
             }
-            _ => Status::invalid_argument(status.message()),
-        };
-
-        let decoder = ProstDecoder::new(buffer_settings());
-        let mut messages =
-            Streaming::new_request(decoder, Body::from(body.to_bytes()), None, Some(body.len()));
-        let first = messages.message().await.map_err(invalid)?;
-        match (first, messages.message().await) {
-            (Some(message), Ok(None)) => Ok(message),
+            Some(([1, ..], _)) => Err(Status::unimplemented(
+                "compression is not supported: turn it off in the client",
+            )),
             _ => Err(Status::invalid_argument("expected exactly one message")),
         }
     }
@@ -103,10 +99,6 @@ fn require_grpc(request: &Request) -> Result<(), HttpProblem> {
     let detail =
         "this is `listen.grpc`, which needs gRPC over HTTP/2: send other requests to `listen.http`";
     Err(HttpProblem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail))
-}
-
-fn buffer_settings() -> BufferSettings {
-    BufferSettings::new(INITIAL_BUFFER_BYTES, INITIAL_BUFFER_BYTES)
 }
 
 fn deadline_within(timeout: Option<&str>) -> Duration {
@@ -150,7 +142,8 @@ pub fn respond(result: Result<impl Message + 'static, Status>) -> Response {
 pub(crate) fn respond_with_stream<M: Message + 'static>(
     messages: impl Stream<Item = M> + Send + 'static,
 ) -> Response {
-    let encoder = ProstEncoder::new(buffer_settings());
+    let encoder =
+        ProstEncoder::new(BufferSettings::new(INITIAL_BUFFER_BYTES, INITIAL_BUFFER_BYTES));
     let body = EncodeBody::new_server(encoder, messages.map(Ok), None, Default::default(), None);
     ([(CONTENT_TYPE, GRPC_CONTENT_TYPE)], Body::new(body)).into_response()
 }
@@ -176,7 +169,7 @@ mod tests {
     async fn read(bytes: &[u8]) -> Result<String, Code> {
         let body = body::read(bytes.to_vec().into(), MAX_MESSAGE_BYTES).await;
         let call = GrpcCall { metadata: HeaderMap::new(), body, client: None };
-        call.message().await.map_err(|status| status.code())
+        call.message().map_err(|status| status.code())
     }
 
     #[tokio::test]

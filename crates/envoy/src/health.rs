@@ -58,7 +58,7 @@ async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
 }
 
 async fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, Status> {
-    let HealthCheckRequest { service } = call.message().await?;
+    let HealthCheckRequest { service } = call.message()?;
     Ok(match (SERVICES.contains(&&*service), is_ready()) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,

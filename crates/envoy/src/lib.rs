@@ -25,7 +25,7 @@ pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
 /// Serves the gRPC methods of `router`, with health checks and reflection.
 pub fn service(router: Router, is_ready: IsReady) -> HttpService {
     let router = router.merge(health::routes(is_ready)).merge(reflection());
-    HttpService::new(router.fallback(call::unknown))
+    HttpService::new(router.fallback(call::unknown)).without_request_ids()
 }
 
 /// Describes the services to tools like `grpcurl`, in both versions of that protocol.

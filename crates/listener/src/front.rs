@@ -31,7 +31,7 @@ pub(super) const MAX_FIELDS: usize = 100;
 #[derive(Debug, Clone, Copy)]
 pub struct RemoteIp(pub IpAddr);
 
-/// The service for one connection. Every response carries a request ID: the client's if it is valid, or else a
+/// The service for one connection. By default, every response carries a request ID: the client's if it is valid, or else a
 /// generated one.
 #[derive(Clone)]
 pub struct HttpService {
@@ -39,6 +39,8 @@ pub struct HttpService {
     peer: RemoteIp,
     /// Whether all endpoints need the peer's address.
     shows_peer: bool,
+    /// Whether responses have a request ID.
+    has_request_ids: bool,
     /// Whether to reject `POST` requests from browsers.
     rejects_browser_posts: bool,
     /// Selects the paths that are not served once the client has given up.
@@ -54,6 +56,7 @@ impl HttpService {
             router,
             peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()),
             shows_peer: false,
+            has_request_ids: true,
             rejects_browser_posts: false,
             skips_abandoned: None,
             rolls_back: |_| false,
@@ -63,6 +66,11 @@ impl HttpService {
     /// Gives every endpoint the peer's address.
     pub fn with_peer(self) -> Self {
         Self { shows_peer: true, ..self }
+    }
+
+    /// Leaves the request ID out of the routes' responses. Under HTTP/2, a header that never repeats is costly to compress.
+    pub fn without_request_ids(self) -> Self {
+        Self { has_request_ids: false, ..self }
     }
 
     /// Rejects `POST` requests from browsers. Any web page opened inside the network could otherwise send one (CSRF).
@@ -120,7 +128,7 @@ impl Service<Request> for HttpService {
             return WithRequestId::rejection(&request, problem);
         }
 
-        let id = client_request_id(&request);
+        let id = self.has_request_ids.then(|| request_id(&request));
         // Checks do not need the address, and are spared the allocation.
         let path = request.uri().path();
         let is_audited = matches!(path, "/v1/refund" | "/v1/reset");
@@ -144,7 +152,7 @@ pub struct WithRequestId {
 impl WithRequestId {
     fn rejection(request: &Request, problem: HttpProblem) -> Self {
         let inner = Either::Right(at_once(Ok(problem.into_response())));
-        Self { inner, id: client_request_id(request) }
+        Self { inner, id: Some(request_id(request)) }
     }
 
     /// Rejects an abandoned request instead of starting it. A client that has only half-closed the connection can still read the reason.
@@ -162,10 +170,9 @@ impl Future for WithRequestId {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(mut response) = ready!(Pin::new(&mut self.inner).poll(cx));
-        let id = self.id.take().unwrap_or_else(|| {
-            HeaderValue::from_bytes(&new_id()).expect("hexadecimal digits are visible ASCII")
-        });
-        response.headers_mut().insert(REQUEST_ID, id);
+        if let Some(id) = self.id.take() {
+            response.headers_mut().insert(REQUEST_ID, id);
+        }
         Poll::Ready(Ok(response))
     }
 }
@@ -194,8 +201,11 @@ fn reject_early(request: &Request, rejects_browser_posts: bool) -> Option<HttpPr
     None
 }
 
-fn client_request_id(request: &Request) -> Option<HeaderValue> {
-    request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned()
+fn request_id(request: &Request) -> HeaderValue {
+    let own = request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned();
+    own.unwrap_or_else(|| {
+        HeaderValue::from_bytes(&new_id()).expect("hexadecimal digits are visible ASCII")
+    })
 }
 
 /// Whether an ID is safe to echo in responses and logs.

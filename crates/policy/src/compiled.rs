@@ -153,6 +153,7 @@ impl Policy {
     }
 
     /// The limit at an index that [`limits_for`](Self::limits_for) has returned.
+    #[inline]
     pub fn limit(&self, index: usize) -> &Limit {
         match self.limits.get(index) {
             Some(limit) => limit,

@@ -220,6 +220,7 @@ impl LimitVerdict {
     }
 
     /// The limit of this verdict.
+    #[inline]
     pub fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
     }

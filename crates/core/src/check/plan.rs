@@ -204,6 +204,7 @@ impl PlannedLimit {
         }
     }
 
+    #[inline]
     pub(crate) fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
     }

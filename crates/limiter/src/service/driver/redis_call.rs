@@ -64,11 +64,18 @@ impl RedisCall {
         let race = TimeoutRace::default();
         pending.allow_early_decision(race.clone());
         let terms = CallTerms { flow, deadline: Some(deadline) };
+        let role = self.join(inner, check, command, pending, terms);
+        let is_leader = matches!(role, CoalesceRole::Leader(..));
         // Dropping this lets the call complete the check, so it must outlive the fallback decision below.
-        let sending = pin!(self.send(inner, check, command, pending, terms));
+        let sending = pin!(send(inner, check, role, terms));
+        let end = if is_leader {
+            // It makes a single call, which the store times.
+            Ok(sending.await)
+        } else {
+            time::timeout_at(inner.clock.timer_at(deadline.reply_by), sending).await
+        };
 
-        let _guard = match time::timeout_at(inner.clock.timer_at(deadline.reply_by), sending).await
-        {
+        let _guard = match end {
             // The node has stalled, so this is a timeout whose timer has merely not fired yet.
             Ok(Some(CallEnd::Ended(handback)))
                 if !handback.is_decided() && limiter.may_be_retried(check) =>
@@ -84,7 +91,7 @@ impl RedisCall {
                 }
                 return Progress::Next(call);
             }
-            // The store has a timer for the same deadline, and that has fired first.
+            // The store's timer has fired.
             Ok(Some(CallEnd::TimedOut(guard))) => Some(guard),
             // This timer has fired first, as it does while the call is queued.
             Err(_) => {
@@ -97,39 +104,42 @@ impl RedisCall {
         Progress::Done(limiter.decide_at_deadline(check, &race, key_ttl))
     }
 
-    /// Sends a command alone, or with other checks of the same records. Returns `None` if the call panics.
-    async fn send(
+    /// Finds out whether a command is sent alone, or with other checks of the same records.
+    fn join(
         &self,
         inner: &Arc<LimiterInner>,
         check: &IncomingCheck<'_>,
         command: StoreCommand,
         pending: PendingCheck,
         terms: CallTerms,
-    ) -> Option<CallEnd> {
+    ) -> CoalesceRole {
         let coalesces = check.purpose == Purpose::Charge
             && check.pipeline.is_none()
             && inner.store.is_one_shard(command.operations.iter().map(|it| &it.key))
             && can_coalesce(&command);
-        let role = if coalesces {
+        if coalesces {
             coalesce::join(inner, self.policies, command, pending, terms)
         } else {
             CoalesceRole::Alone(command, pending)
-        };
+        }
+    }
+}
 
-        match role {
-            CoalesceRole::Follower(response) => response.await.ok(),
-            CoalesceRole::Leader(slot, command, pending) => {
-                Uncancellable::new(slot.run_one(command, pending, terms)).await
-            }
-            CoalesceRole::Alone(command, pending) => {
-                Uncancellable::new(Arc::clone(inner).send_alone(
-                    check.op(),
-                    command,
-                    pending,
-                    terms,
-                ))
+/// Makes or awaits a check's call. Returns `None` if that panics.
+async fn send(
+    inner: &Arc<LimiterInner>,
+    check: &IncomingCheck<'_>,
+    role: CoalesceRole,
+    terms: CallTerms,
+) -> Option<CallEnd> {
+    match role {
+        CoalesceRole::Follower(response) => response.await.ok(),
+        CoalesceRole::Leader(slot, command, pending) => {
+            Uncancellable::new(slot.run_one(command, pending, terms)).await
+        }
+        CoalesceRole::Alone(command, pending) => {
+            Uncancellable::new(Arc::clone(inner).send_alone(check.op(), command, pending, terms))
                 .await
-            }
         }
     }
 }

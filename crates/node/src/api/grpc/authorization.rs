@@ -40,7 +40,7 @@ async fn decide<L: RateLimiter>(
         api.log_error(reason);
         return Ok(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, reason).into());
     }
-    let attributes = call.message::<messages::CheckRequest>().await?.attributes.unwrap_or_default();
+    let attributes = call.message::<messages::CheckRequest>()?.attributes.unwrap_or_default();
     let Some(http) = attributes.request.and_then(|request| request.http) else {
         return Err(Status::invalid_argument(
             "attributes.request.http is missing: use ext_authz as an HTTP filter",

@@ -44,7 +44,7 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
 ) -> Response {
     if service.authenticate(&call.metadata).is_err() {
         // Envoy fails open on an error, and a response with another mode is one.
-        let RateLimitRequest { quota_mode, .. } = call.message().await.unwrap_or_default();
+        let RateLimitRequest { quota_mode, .. } = call.message().unwrap_or_default();
         let denial =
             RateLimitResponse { overall_code: code(false), quota_mode, ..Default::default() };
         return service.respond(Ok(denial));
@@ -52,7 +52,7 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
     if let Some(reason) = call.too_large() {
         return service.respond(Ok(service.reject(reason)));
     }
-    let result = match call.message().await {
+    let result = match call.message() {
         // Envoy cancels slow calls, and a cost that it sends after the response must still be recorded.
         Ok(request) if may_adjust_usage(&request) => {
             let service = Arc::clone(&service);
