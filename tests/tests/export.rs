@@ -234,7 +234,8 @@ async fn fails_if_the_store_loses_data_halfway() {
     let builder = Limiter::builder().config(config).policies(PolicySet::parse(POLICIES).unwrap());
     let (_limiter, tasks) = builder.start().await.unwrap();
     let mut export = eventually(SOON, "an export starts", async || {
-        let export = tasks.fleet().export(LimitChoice::default(), ExportOptions::default()).await;
+        let export =
+            tasks.fleet().exports.start(LimitChoice::default(), ExportOptions::default()).await;
         export.map_err(|error| error.to_string())
     })
     .await;

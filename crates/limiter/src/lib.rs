@@ -88,6 +88,7 @@ mod background;
 mod border;
 mod builder;
 mod callers;
+mod checkpoint;
 mod codec;
 #[doc(hidden)]
 pub mod config;
@@ -97,11 +98,15 @@ mod durability;
 mod error;
 #[doc(hidden)]
 pub mod fleet;
+mod hints;
+mod journal;
 mod network;
+mod peers;
 mod resume;
 mod service;
 mod state;
 mod store_change;
+mod stored_list;
 mod tasks;
 #[doc(hidden)]
 pub mod telemetry;

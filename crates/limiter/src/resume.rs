@@ -6,9 +6,9 @@ use tidegate_store::snapshot::{self, LoadedSnapshot};
 use tidegate_system::clock::SystemClock;
 
 use crate::{
+    checkpoint::Checkpoint,
     config::{LimiterConfig, StoreBackend},
     error::LimiterError,
-    fleet::Checkpoint,
     state::{CHECKPOINT_FILE, STORE_FILE, read_optional, store_id},
     store_change,
 };

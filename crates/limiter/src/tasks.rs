@@ -12,9 +12,10 @@ use crate::{
         regions, replication::ReplicationDriver, restore, round_trip::LateMeasurement, siblings,
         start, store_calls, store_pressure, traffic_warnings, until,
     },
+    checkpoint::Checkpoint,
     control::LimiterControl,
     error::{LimiterError, TaskError},
-    fleet::{Checkpoint, Fleet},
+    fleet::{Fleet, serve_peers},
 };
 
 /// How long a stopping node has to get its pending usage to the store or to a peer.
@@ -86,10 +87,10 @@ impl LimiterTasks {
     ) -> Self {
         let mut store = TaskGroup::new("maintenance of the store");
         let mut replication = TaskGroup::new("replication with peers");
-        let fleet = Fleet::new(Arc::clone(&control));
-        fleet.resume_overrides();
+        let fleet = Fleet::new(&control);
+        fleet.overrides.resume();
         if let Some(checkpoint) = checkpoint {
-            fleet.resume(checkpoint);
+            fleet.checkpoints.resume(checkpoint);
         }
 
         store.spawn((Arc::clone(&control), fleet.clone()), |(control, fleet), stop| async move {
@@ -102,10 +103,12 @@ impl LimiterTasks {
         store.spawn(control.limiter().clone(), |limiter, stop| async move {
             Box::pin(catalog::run(&limiter, &stop)).await;
         });
-        store.spawn(fleet.clone(), |fleet, stop| async move { fleet.raise_events(&stop).await });
+        store.spawn(fleet.clone(), |fleet, stop| async move {
+            fleet.threshold_events.raise_events(&stop).await
+        });
         // In the later group, since peers and operators can change overrides while the node hands off its usage.
         replication.spawn(fleet.clone(), |fleet, stop| async move {
-            fleet.keep_saving_overrides(&stop).await;
+            fleet.overrides.keep_saving(&stop).await;
         });
         let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
         replication.tasks.spawn(run);
@@ -146,13 +149,13 @@ impl LimiterTasks {
             let deadline = Instant::now() + HANDOFF_TIMEOUT;
             let stopped = self.store.stop().await;
             let (handoff, (), ()) = tokio::join!(
-                Box::pin(self.fleet.hand_off(deadline)),
-                Box::pin(self.fleet.hand_off_profiles(deadline)),
-                Box::pin(self.fleet.list_counts_at_stop(deadline)),
+                Box::pin(self.fleet.handoff.hand_off(deadline)),
+                Box::pin(self.fleet.profiles.hand_off_profiles(deadline)),
+                Box::pin(self.fleet.orphans.list_counts_at_stop(deadline)),
             );
             let stopped = stopped.and(self.replication.stop().await);
 
-            self.fleet.save_or_discard(handoff).await;
+            self.fleet.handoff.save_or_discard(handoff).await;
             if let Some(snapshots) = &self.control.snapshots {
                 snapshots.write_last(self.control.limiter()).await;
             }
@@ -183,19 +186,19 @@ async fn run_maintenance(
             lost_usage::watch(limiter),
             overload::watch(limiter),
             regions::watch(limiter, config, network),
-            fleet.keep_reviewing(),
-            fleet.keep_checkpointing(),
-            fleet.return_hints(),
-            Box::pin(fleet.keep_reporting()),
-            fleet.push_profiles(),
-            fleet.send_resets(),
-            fleet.watch_overrides(),
+            fleet.review.keep_reviewing(),
+            fleet.checkpoints.keep_saving(),
+            fleet.handoff.return_hints(),
+            Box::pin(fleet.reports.keep_reporting()),
+            fleet.profiles.push_profiles(),
+            fleet.resets.send_resets(),
+            fleet.overrides.watch_store(),
             Box::pin(async {
                 // The snapshot's list of billed counts moves only if Redis has none yet.
-                fleet.move_snapshot().await;
-                fleet.watch_billed_counts().await;
+                fleet.snapshot_move.move_snapshot().await;
+                fleet.orphans.watch_billed_counts().await;
             }),
-            fleet.watch_store_outage(),
+            fleet.store_outage.watch_store_outage(),
             until::keep_time(limiter),
         );
     };
@@ -208,12 +211,12 @@ async fn run_maintenance(
             advertise::watch(cluster, transport.advertised(), control.board()),
             control.credentials.keep_reloading(cluster, limiter, transport),
             departed::forget(limiter, network),
-            fleet.serve(transport),
-            fleet.call_siblings(),
-            fleet.follow_admissions(),
-            fleet.enroll_region(),
-            fleet.pull_overrides(),
-            fleet.repair_profiles(),
+            serve_peers(fleet, transport),
+            fleet.unstored.call_siblings(),
+            fleet.admissions.follow_admissions(),
+            fleet.region_changes.enroll_region(),
+            fleet.overrides.pull(),
+            fleet.profiles.repair_profiles(),
         );
     };
     let advice = async {
@@ -224,7 +227,7 @@ async fn run_maintenance(
     let snapshots = async {
         if let Some(snapshots) = &control.snapshots {
             // The first snapshot replaces the one that shows a crash, so it must have that incident.
-            let _ = Box::pin(fleet.record_news()).await;
+            let _ = Box::pin(fleet.journal.record_news()).await;
             snapshots.keep_writing(limiter).await;
         }
     };

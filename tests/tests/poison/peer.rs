@@ -190,25 +190,42 @@ impl Forger<'_> {
         let at = self.time();
         let rng = &mut *self.rng;
         let id = limit.id.0;
-        let query = match rng.below(if self.is_drastic { 9 } else { 8 }) {
-            0 => bytes((0_u8, id, rng.below(4), rng.narrow())),
-            1 => bytes((1_u8, rng.list(20, |_| id), rng.list(20, |_| caller))),
-            2 if rng.one_in(8) => bytes((2_u8, rng.pick(&sources::USERS), rng.one_in(2))),
-            2 | 3 => bytes((3_u8, &*policy.name, id, rng.wide(), rng.wide(), rng.narrow() as u8)),
-            4 => vec![rng.pick(&[4, 5])],
+        let (name, body) = match rng.below(if self.is_drastic { 9 } else { 8 }) {
+            0 => ("candidates", bytes((id, rng.below(4), rng.narrow()))),
+            1 => ("callers", bytes((rng.list(20, |_| id), rng.list(20, |_| caller)))),
+            2 if rng.one_in(8) => ("search", bytes((rng.pick(&sources::USERS), rng.one_in(2)))),
+            2 | 3 => {
+                let (window, began, parts) = (rng.below(2), rng.wide(), (rng.wide(), rng.wide()));
+                (
+                    "slice",
+                    bytes((
+                        &*policy.name,
+                        id,
+                        window,
+                        began,
+                        parts,
+                        rng.list(3, |_| Caller::from_bytes(caller)),
+                    )),
+                )
+            }
+            4 => ("traffic", Vec::new()),
             5 | 6 => {
                 let anchor = |rng: &mut FuzzRng| {
                     rng.pick(&[None, Some([1_u8, 1]), Some([12, 31]), Some([2, 30])])
                 };
-                bytes((6_u8, rng.list(3, |rng| (at, Caller::from_bytes(caller), id, anchor(rng)))))
+                (
+                    "resets",
+                    bytes(rng.list(3, |rng| (at, Caller::from_bytes(caller), id, anchor(rng)))),
+                )
             }
-            7 => vec![7],
+            7 => ("config_progress", Vec::new()),
             _ => {
                 let weights = rng.list(3, |rng| (rng.pick(&REGIONS), rng.narrow() >> 20));
-                bytes((8_u8, rng.wide(), weights))
+                ("propose_regions", bytes((rng.wide(), weights)))
             }
         };
-        [bytes(self.to), query].concat()
+        let every_node = rng.one_in(4).then(|| std::time::Duration::from_secs(rng.wide()));
+        bytes((self.to, name, body, rng.one_in(2), every_node))
     }
 }
 

@@ -1,5 +1,7 @@
 //! The reasons that an operator's query fails.
 
+use crate::peers::RegionResponses;
+
 /// Maximum concurrent exports per node.
 pub(super) const MAX_EXPORTS: usize = 2;
 
@@ -42,4 +44,24 @@ pub enum QueryError {
     /// The exported window expired during the export.
     #[error("a new window has begun during the export, so the counts of the exported one are gone")]
     WindowExpired,
+}
+
+impl<T> RegionResponses<T> {
+    /// Fails unless every region responded.
+    pub(crate) fn require_all(self) -> Result<Vec<(String, T)>, QueryError> {
+        if self.missing.is_empty() {
+            Ok(self.responded)
+        } else {
+            Err(QueryError::MissingRegions(self.missing))
+        }
+    }
+
+    /// Fails if no region responded.
+    pub(crate) fn unless_empty(self) -> Result<Self, QueryError> {
+        if self.responded.is_empty() {
+            Err(QueryError::MissingRegions(self.missing))
+        } else {
+            Ok(self)
+        }
+    }
 }

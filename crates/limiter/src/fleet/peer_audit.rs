@@ -8,17 +8,31 @@ use tidegate_core::{
     policy::PolicySet,
 };
 
-use super::peers::messages::{RegionQuery, SliceQuery};
-use crate::{audit::AuditEvent, background::store_pressure::groups_of};
+use super::{
+    import::region::ImportWriteQuery,
+    nodes::{
+        admission::Admission, overrides::sync::OverrideWritesQuery,
+        reconfigure::ProposeRegionsQuery,
+    },
+    usage::{
+        credits::CreditQuery, free::FreeQuery, incidents::AcceptIncidentsQuery,
+        queries::export::region::SliceQuery, resets::ResetsQuery,
+    },
+};
+use crate::{
+    audit::AuditEvent,
+    background::store_pressure::groups_of,
+    peers::{Query as _, Request},
+};
 
 /// More than the exports that a cluster's nodes run at once.
 const MAX_EXPORTS: usize = 64;
 
-/// The latest exports that peers have asked for. Each takes many queries, but gets one line.
+/// Remembers the latest exports that peers have asked for. Each takes many queries, but gets one line.
 #[derive(Default)]
-pub(super) struct AuditedExports(Mutex<VecDeque<(NodeId, u64, u64)>>);
+pub(super) struct PeerAudit(Mutex<VecDeque<(NodeId, u64, u64)>>);
 
-impl AuditedExports {
+impl PeerAudit {
     fn is_new(&self, from: &NodeId, query: &SliceQuery) -> bool {
         let export = (from.clone(), query.limit, query.began);
         let mut latest = self.0.lock();
@@ -34,7 +48,7 @@ impl AuditedExports {
     pub(super) fn events_of<'a>(
         &self,
         from: &NodeId,
-        query: &RegionQuery,
+        request: &Request,
         policies: &'a PolicySet,
     ) -> Vec<AuditEvent<'a>> {
         let of_limit = |action, id| {
@@ -42,26 +56,33 @@ impl AuditedExports {
                 policies.limit(id).map(|(policy, it)| (&*policy.name, &*it.name)).unzip();
             AuditEvent { policy, limit, ..AuditEvent::new(action) }
         };
-        match query {
-            RegionQuery::Slice(slice) if self.is_new(from, slice) => {
+        match request.name.as_str() {
+            SliceQuery::NAME
+                if let Some(slice) = request.to_query::<SliceQuery>()
+                    && self.is_new(from, &slice) =>
+            {
                 vec![of_limit("export", LimitId(slice.limit))]
             }
-            RegionQuery::ImportWrite(import) => vec![of_limit("import", LimitId(import.limit))],
-            RegionQuery::Resets(resets) => resets
+            ImportWriteQuery::NAME
+                if let Some(ImportWriteQuery { limit, .. }) = request.to_query() =>
+            {
+                vec![of_limit("import", LimitId(limit))]
+            }
+            ResetsQuery::NAME if let Some(ResetsQuery(resets)) = request.to_query() => resets
                 .iter()
                 .map(|it| AuditEvent { caller: Some(it.caller), ..of_limit("reset", it.limit) })
                 .collect(),
-            RegionQuery::Credit(credit) => vec![AuditEvent {
-                caller: Some(credit.caller),
-                amount: Some(credit.amount),
-                ..of_limit("credit", LimitId(credit.limit))
-            }],
-            RegionQuery::AcceptIncidents(_) => vec![AuditEvent::new("accept_incidents")],
-            RegionQuery::OverrideWrites(_) => vec![AuditEvent::new("change_overrides")],
-            RegionQuery::ProposeRegions { .. } | RegionQuery::Admit(_) => {
-                vec![AuditEvent::new("change_regions")]
+            CreditQuery::NAME if let Some(credit) = request.to_query::<CreditQuery>() => {
+                vec![AuditEvent {
+                    caller: Some(credit.caller),
+                    amount: Some(credit.amount),
+                    ..of_limit("credit", LimitId(credit.limit))
+                }]
             }
-            RegionQuery::Free(groups) => {
+            AcceptIncidentsQuery::NAME => vec![AuditEvent::new("accept_incidents")],
+            OverrideWritesQuery::NAME => vec![AuditEvent::new("change_overrides")],
+            ProposeRegionsQuery::NAME | Admission::NAME => vec![AuditEvent::new("change_regions")],
+            FreeQuery::NAME if let Some(FreeQuery(groups)) = request.to_query() => {
                 let policy = policies
                     .with_domains()
                     .find(|it| groups.iter().any(|group| groups_of(it).contains(group)));

@@ -29,7 +29,7 @@ pub(super) fn reject_loss(
 
     // As a task, so that a runtime that shuts down cancels it and releases this thread.
     let (runtime, fleet, counts) = (Handle::current(), fleet.clone(), dropped.clone());
-    let query = runtime.spawn(async move { fleet.counts_with_usage(counts).await });
+    let query = runtime.spawn(async move { fleet.billed_usage.counts_with_usage(counts).await });
     let refusal = |counts| rollout.current().set.refusal(&new.set, counts);
     match &runtime.block_on(query) {
         Ok(Ok(used)) if used.is_empty() => Ok(()),

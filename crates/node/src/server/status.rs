@@ -84,7 +84,7 @@ impl Admin for NodeStatus {
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
     ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>> {
-        Box::pin(self.fleet.reset(limits))
+        Box::pin(self.fleet.resets.reset(limits))
     }
 
     fn ready(&self) -> Readiness {

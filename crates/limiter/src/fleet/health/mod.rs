@@ -17,13 +17,18 @@ use tidegate_core::{
 };
 use tokio::{sync::Mutex, time::timeout};
 
-use super::peers::{messages::RegionQuery, routing::read};
 use crate::{
-    fleet::{Fleet, ListedIncident, usage::finality::incidents::accept_command},
+    control::LimiterControl,
+    journal::{
+        JournalWriter,
+        incidents::{self, ListedIncident, accept_command},
+    },
+    peers::{Peers, Query},
+    service::Limiter,
     telemetry::{NodeProblem, ProblemKind, Severity},
 };
 
-mod store_outage;
+pub(super) mod store_outage;
 
 const REGION_TIMEOUT: Duration = Duration::from_secs(2);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -99,11 +104,6 @@ pub struct FleetProblem {
     pub action: String,
 }
 
-#[derive(Default)]
-pub(crate) struct HealthState {
-    cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
-}
-
 /// Identifies one incarnation of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 struct IncarnationId {
@@ -150,18 +150,46 @@ pub(crate) struct HealthReport {
     with_store: BTreeSet<String>,
 }
 
-impl Fleet {
+/// The health of a region's nodes, and its journal.
+#[derive(Encode, Decode)]
+pub(crate) struct RegionHealthQuery;
+
+impl Query for RegionHealthQuery {
+    const NAME: &str = "region_health";
+    type Response = HealthReport;
+}
+
+/// The health of one node.
+#[derive(Encode, Decode)]
+pub(crate) struct NodeHealthQuery;
+
+impl Query for NodeHealthQuery {
+    const NAME: &str = "node_health";
+    type Response = HealthReport;
+}
+
+/// Collects the cluster's health.
+pub struct Health {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+    pub(crate) journal: Arc<JournalWriter>,
+    /// The last status, and when it was collected.
+    pub(crate) cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
+}
+
+impl Health {
     /// Collects the health of every region and node. Takes at most 3 s, and is cached for 500 ms.
-    pub async fn fleet_status(&self) -> Arc<FleetStatus> {
-        let clock = self.limiter().clock();
-        let mut cache = self.health.cache.lock().await;
+    pub async fn status(&self) -> Arc<FleetStatus> {
+        let clock = self.limiter.clock();
+        let mut cache = self.cache.lock().await;
         if let Some((collected_at, status)) = &*cache
             && clock.now().since(*collected_at) < CACHE_TTL
         {
             return Arc::clone(status);
         }
 
-        let regions = self.regions();
+        let regions = self.peers.regions();
         let requests =
             regions.iter().map(|region| timeout(REGION_TIMEOUT, self.query_health(region)));
         let responses = join_all(requests).await;
@@ -171,21 +199,22 @@ impl Fleet {
             .flatten()
             .fold(HealthReport::default(), HealthReport::merge);
 
-        let incidents = self.list_incidents(mem::take(&mut report.journals));
+        let incidents =
+            incidents::list(&self.limiter, &self.peers, mem::take(&mut report.journals));
         let status = Arc::new(report.summarize(&regions, incidents));
         *cache = Some((clock.now(), Arc::clone(&status)));
         status
     }
 
     async fn query_health(&self, region: &str) -> Option<HealthReport> {
-        if region == self.own_region() {
+        if region == self.peers.own_region() {
             return Some(self.region_health().await);
         }
 
-        let mut peers = self.peers_in(region);
+        let mut peers = self.peers.peers_in(region);
         if peers.is_empty() {
             // Behind a load balancer, any sibling may hold the only connection to that region.
-            peers = self.peers_in(self.own_region());
+            peers = self.peers.peers_in(self.peers.own_region());
         } else {
             peers.truncate(HEDGED_REQUESTS);
         }
@@ -193,34 +222,34 @@ impl Fleet {
             return None;
         }
 
-        let query = RegionQuery::RegionHealth;
-        let requests = peers.iter().map(|peer| Box::pin(self.send(peer, region, &query)));
+        let query = RegionHealthQuery;
+        let requests = peers.iter().map(|peer| Box::pin(self.peers.send(peer, region, &query)));
         let (response, _) = select_ok(requests).await.ok()?;
-        read(&response).ok()
+        Some(response)
     }
 
     /// The reports of this node and its siblings.
     pub(crate) async fn region_health(&self) -> HealthReport {
-        let siblings = self.ask_siblings(&RegionQuery::NodeHealth, SIBLING_TIMEOUT);
+        let siblings = self.peers.ask_siblings(&NodeHealthQuery, SIBLING_TIMEOUT);
         // If the store is slow, the last reading has to do.
         let (siblings, _) =
             tokio::join!(siblings, timeout(JOURNAL_TIMEOUT, self.refresh_journal()));
-        let mut report = siblings.into_iter().fold(self.node_health(), HealthReport::merge);
+        let mut report = siblings.successes().fold(self.node_health(), HealthReport::merge);
 
         // The journal also reveals a sibling that was never reached.
-        let (journal, now) = (self.known_journal(), self.limiter().cluster_time());
+        let (journal, now) = (self.journal.known_journal(), self.limiter.cluster_time());
         let running = journal.registrations().iter().filter(|(_, listed)| listed.is_running(now));
         report.seen.extend(running.filter_map(|(process, _)| IncarnationId::of(process)));
-        report.journals.insert(self.own_region().to_owned(), journal);
-        if self.store_health() == StoreHealth::Up {
-            report.with_store.insert(self.own_region().to_owned());
+        report.journals.insert(self.peers.own_region().to_owned(), journal);
+        if self.journal.store_health() == StoreHealth::Up {
+            report.with_store.insert(self.peers.own_region().to_owned());
         }
         report
     }
 
     async fn refresh_journal(&self) {
-        if self.limiter().store().is_reachable() {
-            let _ = self.update_journal(&mut |_| ()).await;
+        if self.limiter.store().is_reachable() {
+            let _ = self.journal.update(&mut |_| ()).await;
         }
     }
 
@@ -230,12 +259,12 @@ impl Fleet {
         problems.truncate(MAX_NODE_PROBLEMS);
         warnings.truncate(MAX_NODE_PROBLEMS);
 
-        let incarnation = self.limiter().engine().incarnation();
-        let requests = self.limiter().metrics().all_requests();
+        let incarnation = self.limiter.engine().incarnation();
+        let requests = self.limiter.metrics().all_requests();
         let node = NodeReport {
             id: IncarnationId::new(&incarnation.id, incarnation.boot),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            policy_hash: self.limiter().policies().hash.to_string(),
+            policy_hash: self.limiter.policies().hash.to_string(),
             checks: requests.allowed + requests.denied,
             problems,
             silent_regions: self.control.silent_regions(),

@@ -3,25 +3,49 @@
 //! During an outage it must, or a rolling restart would empty the load balancer. With a wrong address or password it
 //! must not, so that the rollout stalls. The node assumes an outage unless it has evidence of a misconfiguration.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
+use bincode::{Decode, Encode};
 use tokio::time::{self, Instant};
 use tracing::warn;
 
-use crate::fleet::{Fleet, peers::messages::RegionQuery};
+use crate::{
+    control::LimiterControl,
+    peers::{Peers, Query},
+    service::Limiter,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long new evidence must last to reverse the first verdict. Nodes do not all reconnect at the same instant.
 const REVERSAL_DELAY: Duration = Duration::from_secs(5);
 
-impl Fleet {
+/// Whether a node reaches its store.
+#[derive(Encode, Decode)]
+pub(crate) struct StoreReachableQuery;
+
+impl Query for StoreReachableQuery {
+    const NAME: &str = "store_reachable";
+    type Response = bool;
+}
+
+/// Tells an outage from a misconfiguration.
+pub(crate) struct StoreOutage {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+}
+
+impl StoreOutage {
     /// Keeps the verdict current, and returns once the node has started with a working store.
     pub(crate) async fn watch_store_outage(&self) {
         // Waiting for the store gives gossip the time to find the siblings.
         self.control.started().await;
 
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let mut verdict = None;
         let mut confirmed_at = Instant::now();
         while !(limiter.store().has_worked() && limiter.has_started()) {
@@ -40,12 +64,12 @@ impl Fleet {
 
     /// Whether the store seems to be down for the whole region; `None` until an attempt to connect has failed.
     async fn is_store_outage(&self) -> Option<bool> {
-        if self.limiter().store().last_error()?.is_misconfiguration() {
+        if self.limiter.store().last_error()?.is_misconfiguration() {
             return Some(false);
         }
 
-        let reachable = self.ask_siblings::<bool>(&RegionQuery::StoreReachable, SIBLING_TIMEOUT);
-        Some(!reachable.await.contains(&true))
+        let reachable = self.peers.ask_siblings(&StoreReachableQuery, SIBLING_TIMEOUT);
+        Some(!reachable.await.successes().any(|is_reachable| is_reachable))
     }
 
     fn set_store_outage(&self, is_outage: bool) {

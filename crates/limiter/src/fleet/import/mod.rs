@@ -6,7 +6,7 @@
 //! Imports may overlap: every node derives the same regional totals from a row, and each store's imported usage is
 //! raised to its total by a merge.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use hashbrown::HashSet;
@@ -19,19 +19,16 @@ use tidegate_core::{
 
 pub use row::{ImportRow, MatchedBy};
 
-use super::usage::barrier::{self, BARRIER_TIMEOUT, NodeOutcome};
-use crate::{
-    callers::CallerId,
-    fleet::{
-        Fleet, LimitChoice, QueryError,
-        peers::messages::{Barrier, CallerWindow, ReadQuery, RegionQuery, Write, WriteQuery},
-    },
-    telemetry::ProblemKind,
+use super::{
+    LimitChoice, QueryError,
+    health::Health,
+    usage::barrier::{self, BARRIER_TIMEOUT, Barrier},
 };
-use region::{Reading, region_number};
+use crate::{callers::CallerId, peers::Peers, service::Limiter, telemetry::ProblemKind};
+use region::{CallerWindow, ImportReadQuery, ImportWriteQuery, Reading, Write, region_number};
 use row::{Resolver, RowError, Target};
 
-mod region;
+pub(super) mod region;
 mod row;
 #[cfg(test)]
 mod tests;
@@ -93,7 +90,7 @@ pub struct ImportOptions {
     pub force: bool,
 }
 
-/// One planned round. Nothing is written until it is passed to [`Fleet::apply_import`].
+/// One planned round. Nothing is written until it is passed to [`Imports::apply`].
 #[derive(Debug)]
 pub struct ImportPlan {
     /// The policy's name.
@@ -102,38 +99,45 @@ pub struct ImportPlan {
     pub limit: String,
     /// The result of each row, in order.
     pub rows: Vec<ImportOutcome>,
-    writes: BTreeMap<String, WriteQuery>,
+    writes: BTreeMap<String, ImportWriteQuery>,
 }
 
 /// One caller's readings, by the name of the region that made them.
 type Readings<'a> = BTreeMap<&'a str, &'a Reading>;
 
-impl Fleet {
+/// Plans and applies the rounds of imports.
+pub struct Imports {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) health: Arc<Health>,
+}
+
+impl Imports {
     /// Validates up to [`MAX_IMPORT_ROWS`] rows and, unless this is a `dry_run`, computes their shortfalls.
     ///
     /// # Errors
     ///
     /// If `choice` names no limit that can be imported, or a region is unreachable or recovering.
-    pub async fn plan_import(
+    pub async fn plan(
         &self,
         choice: LimitChoice<'_>,
         rows: &[ImportRow],
         ImportOptions { dry_run, force }: ImportOptions,
     ) -> Result<ImportPlan, QueryError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let (policy, limit) = row::choose_limit(&policies, choice)?;
         self.check_ready_for_import().await?;
         self.wait_for_unwritten(limit).await?;
 
-        let regions = self.regions();
+        let regions = self.peers.regions();
         let resolver = Resolver {
             policies: &policies,
             policy,
             limit,
             regions: &regions,
-            directory: self.limiter().directory(),
-            secret: self.limiter().hash_key(),
-            now: self.limiter().cluster_time(),
+            directory: self.limiter.directory(),
+            secret: self.limiter.hash_key(),
+            now: self.limiter.cluster_time(),
         };
         let mut plan = ImportPlan {
             policy: policy.name.to_string(),
@@ -180,7 +184,7 @@ impl Fleet {
         }
         for (index, target) in targets.iter().enumerate().filter(|(_, target)| !target.has_ended) {
             let readings = responses.iter().map(|(region, all)| (&**region, &all[index])).collect();
-            plan.rows[index] = plan.add(limit, target, &readings, self.own_region());
+            plan.rows[index] = plan.add(limit, target, &readings, self.peers.own_region());
         }
         Ok(plan)
     }
@@ -190,13 +194,12 @@ impl Fleet {
     /// # Errors
     ///
     /// If a region fails. Part of the round may have been written; planning it again accounts for that.
-    pub async fn apply_import(&self, plan: &ImportPlan) -> Result<(), QueryError> {
+    pub async fn apply(&self, plan: &ImportPlan) -> Result<(), QueryError> {
         let mut calls = Vec::new();
         for (region, writes) in &plan.writes {
-            let query = RegionQuery::ImportWrite(writes.clone());
             let regions = std::slice::from_ref(region);
             calls.push(
-                async move { self.gather::<()>(regions, &query, REGION_TIMEOUT).await.missing },
+                async move { self.peers.gather(regions, writes, REGION_TIMEOUT).await.missing },
             );
         }
 
@@ -206,7 +209,7 @@ impl Fleet {
 
     /// Usage that is temporarily invisible would look like a shortfall, and count twice once it returns.
     async fn check_ready_for_import(&self) -> Result<(), QueryError> {
-        let status = self.fleet_status().await;
+        let status = self.health.status().await;
         let blocker = status.problems.iter().find(|problem| {
             matches!(
                 problem.kind,
@@ -228,16 +231,18 @@ impl Fleet {
     }
 
     async fn wait_for_unwritten(&self, limit: &Limit) -> Result<(), QueryError> {
-        let oldest = limit.window.oldest_running_at(self.limiter().cluster_time());
+        let oldest = limit.window.oldest_running_at(self.limiter.cluster_time());
         let barrier = Barrier {
             limit: limit.id.0,
             window_ids: oldest.0..=u64::MAX,
             report_through: ClusterTime(0),
         };
-        let query = RegionQuery::RegionBarrier(barrier);
-        let responses =
-            self.gather::<Vec<NodeOutcome>>(&self.regions(), &query, BARRIER_TIMEOUT).await;
-        responses.require_all()?.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
+        let query = barrier.on_every_node();
+        let responses = self.peers.gather(&self.peers.regions(), &query, BARRIER_TIMEOUT).await;
+        responses
+            .require_all()?
+            .iter()
+            .try_for_each(|(_, outcomes)| barrier::require_all(&outcomes.0))
     }
 
     /// Rejects the rows that the directory lacks, unless a store knows their caller.
@@ -276,8 +281,8 @@ impl Fleet {
         records: Vec<CallerWindow>,
     ) -> Result<Vec<(String, Vec<Reading>)>, QueryError> {
         let count = records.len();
-        let query = RegionQuery::ImportRead(ReadQuery { limit: limit.id.0, records });
-        let mut responses = self.gather::<Vec<Reading>>(regions, &query, REGION_TIMEOUT).await;
+        let query = ImportReadQuery { limit: limit.id.0, records };
+        let mut responses = self.peers.gather(regions, &query, REGION_TIMEOUT).await;
 
         for (region, readings) in &responses.responded {
             if readings.len() != count {

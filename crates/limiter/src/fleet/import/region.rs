@@ -8,25 +8,20 @@ use tidegate_core::{
     billing::{Readings, Terms},
     check::{MatchedLimit, Purpose},
     engine::{Credit, CreditError, ImportFailure, WindowUsage},
-    ids::{RegionName, RegionNumber},
+    ids::{Caller, RegionName, RegionNumber},
     policy::{Limit, Policy},
     store::MAX_COUNT,
     store_guard::Flow,
     time::{Anchor, WindowId},
 };
+use tokio::sync::Semaphore;
 
 use super::{MAX_IMPORT_ROWS, MAX_STORE_CALLS, REGION_TIMEOUT};
 use crate::{
     callers::{Origin, Period, Profile, ProfileHistory, Score, Version, name_key, store_histories},
-    fleet::{
-        Fleet,
-        peers::{
-            error::RegionError,
-            messages::{CallerWindow, ReadQuery, RegionQuery, Write, WriteQuery},
-        },
-        usage::queries::round::find_limit,
-    },
-    service::AdjustmentError,
+    fleet::usage::queries::round::find_limit,
+    peers::{Peers, Query, RegionError},
+    service::{AdjustmentError, Limiter},
 };
 
 /// A caller's window according to one region.
@@ -43,12 +38,86 @@ pub(super) fn region_number(name: &str) -> RegionNumber {
     RegionName::new(name).map_or(RegionNumber::NONE, |name| RegionNumber::of(&name))
 }
 
-impl Fleet {
+/// One window of one caller.
+#[derive(Debug, Clone, Copy, Encode, Decode)]
+pub(crate) struct CallerWindow {
+    pub(crate) caller: [u8; 16],
+    pub(crate) window_id: u64,
+    pub(crate) anchor: Option<Anchor>,
+    /// `None` if the caller is unlimited.
+    pub(crate) quota: Option<u64>,
+}
+
+impl CallerWindow {
+    pub(crate) fn caller(&self) -> Caller {
+        Caller::from_bytes(self.caller)
+    }
+}
+
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct Write {
+    pub(crate) record: CallerWindow,
+    /// The region's imported usage afterwards, before refunds. Unlike an increment, a total can be delivered twice.
+    pub(crate) imported: u64,
+    /// The number and the units of each credit to grant.
+    pub(crate) credits: Vec<(u32, u64)>,
+    pub(crate) labels: Option<Vec<(String, String)>>,
+    /// The usage beyond which imported units are overage, if any are.
+    pub(crate) included: Option<u64>,
+}
+
+/// A region's usage of the callers in one batch.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct ImportReadQuery {
+    pub(crate) limit: u64,
+    pub(crate) records: Vec<CallerWindow>,
+}
+
+impl Query for ImportReadQuery {
+    const NAME: &str = "import_read";
+    type Response = Vec<Reading>;
+}
+
+/// Has a node write back its cached usage of the callers in one batch.
+#[derive(Encode, Decode)]
+pub(crate) struct ImportCacheQuery(pub(crate) ImportReadQuery);
+
+impl Query for ImportCacheQuery {
+    const NAME: &str = "import_cache";
+    type Response = ();
+}
+
+/// A region's share of one batch.
+#[derive(Debug, Clone, Default, Encode, Decode)]
+pub(crate) struct ImportWriteQuery {
+    pub(crate) limit: u64,
+    pub(crate) writes: Vec<Write>,
+}
+
+impl Query for ImportWriteQuery {
+    const NAME: &str = "import_write";
+    /// A failed node's charges may still be in flight. Another node would miss them and charge again.
+    const IS_REPEATABLE: bool = false;
+    type Response = ();
+}
+
+/// Reads and writes this region's store for imports.
+pub(crate) struct ImportTarget {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    /// The store calls of all imports.
+    pub(crate) calls: Semaphore,
+}
+
+impl ImportTarget {
     /// Writes back what this node has cached of a batch's callers.
-    pub(crate) async fn store_import_cache(&self, query: &ReadQuery) -> Result<(), RegionError> {
-        let policies = self.limiter().policies();
+    pub(crate) async fn store_import_cache(
+        &self,
+        query: &ImportReadQuery,
+    ) -> Result<(), RegionError> {
+        let policies = self.limiter.policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
-        let store = LimitStore { fleet: self, policy, limit };
+        let store = LimitStore { target: self, policy, limit };
         let records = &query.records[..query.records.len().min(MAX_IMPORT_ROWS)];
 
         let writes: Vec<_> = records.iter().map(|record| store.write_cached(*record)).collect();
@@ -56,20 +125,22 @@ impl Fleet {
     }
 
     /// Has every node of this region write back what it has cached of a batch's callers.
-    async fn store_region_caches(&self, query: &ReadQuery) -> Result<(), RegionError> {
-        let siblings = self.peers_in(self.own_region()).len();
-        let request = RegionQuery::NodeImportCache(query.clone());
-        let asked = self.ask_siblings::<()>(&request, REGION_TIMEOUT);
-        let (own, confirmed) = join(self.store_import_cache(query), asked).await;
-        if confirmed.len() < siblings { Err(RegionError::Unconfirmed) } else { own }
+    async fn store_region_caches(&self, query: &ImportReadQuery) -> Result<(), RegionError> {
+        let request = ImportCacheQuery(query.clone());
+        let asked = self.peers.ask_siblings(&request, REGION_TIMEOUT);
+        let (own, siblings) = join(self.store_import_cache(query), asked).await;
+        if siblings.is_complete() { own } else { Err(RegionError::Unconfirmed) }
     }
 
-    pub(crate) async fn read_import(&self, query: &ReadQuery) -> Result<Vec<Reading>, RegionError> {
+    pub(crate) async fn read_import(
+        &self,
+        query: &ImportReadQuery,
+    ) -> Result<Vec<Reading>, RegionError> {
         Box::pin(self.store_region_caches(query)).await?;
 
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
-        let store = LimitStore { fleet: self, policy, limit };
+        let store = LimitStore { target: self, policy, limit };
         let records = &query.records[..query.records.len().min(MAX_IMPORT_ROWS)];
 
         let profiles = store.profiles(records).await?;
@@ -83,10 +154,10 @@ impl Fleet {
         Ok(readings)
     }
 
-    pub(crate) async fn write_import(&self, query: &WriteQuery) -> Result<(), RegionError> {
-        let policies = self.limiter().policies();
+    pub(crate) async fn write_import(&self, query: &ImportWriteQuery) -> Result<(), RegionError> {
+        let policies = self.limiter.policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
-        let store = LimitStore { fleet: self, policy, limit };
+        let store = LimitStore { target: self, policy, limit };
         let writes = &query.writes[..query.writes.len().min(MAX_IMPORT_ROWS)];
 
         store.write_labels(writes).await?;
@@ -97,7 +168,7 @@ impl Fleet {
 
 /// The local store's records of one limit.
 struct LimitStore<'a> {
-    fleet: &'a Fleet,
+    target: &'a ImportTarget,
     policy: &'a Policy,
     limit: &'a Limit,
 }
@@ -114,7 +185,7 @@ impl LimitStore<'_> {
 
     /// Grants a write's credits, unless its window has ended.
     async fn grant(&self, Write { record, credits, .. }: &Write) -> Result<(), RegionError> {
-        let limiter = self.fleet.limiter();
+        let limiter = &self.target.limiter;
         let window = self.limit.window.at_anchor(record.anchor);
         // A caller that is blocked or unlimited now keeps the credits that it had before.
         let quota = record.quota.filter(|quota| *quota > 0).or(Some(self.limit.quota));
@@ -124,7 +195,7 @@ impl LimitStore<'_> {
                 break;
             }
             let matched = self.matched(CallerWindow { quota, ..*record }, 1);
-            let _permit = self.fleet.import_calls.acquire().await;
+            let _permit = self.target.calls.acquire().await;
             match limiter.grant(matched, Credit { limit: self.limit.id, amount, number }).await {
                 Ok(_) | Err(CreditError::IdempotencyMismatch) => {}
                 Err(error) => return Err(AdjustmentError::from(error).into()),
@@ -140,8 +211,8 @@ impl LimitStore<'_> {
         matched: &MatchedLimit,
         window_id: u64,
     ) -> Result<Option<WindowUsage>, RegionError> {
-        let _permit = self.fleet.import_calls.acquire().await;
-        match self.fleet.limiter().run_import(purpose, matched, WindowId(window_id)).await {
+        let _permit = self.target.calls.acquire().await;
+        match self.target.limiter.run_import(purpose, matched, WindowId(window_id)).await {
             Ok(usage) => Ok(Some(usage)),
             Err(ImportFailure::WindowEnded) => Ok(None),
             Err(ImportFailure::Unconfirmed) => Err(RegionError::Unconfirmed),
@@ -156,10 +227,9 @@ impl LimitStore<'_> {
     }
 
     async fn write_cached(&self, record: CallerWindow) -> Result<(), RegionError> {
-        let _permit = self.fleet.import_calls.acquire().await;
+        let _permit = self.target.calls.acquire().await;
         for matched in self.both(record) {
-            if !self.fleet.limiter().store_cached_usage(&matched, WindowId(record.window_id)).await
-            {
+            if !self.target.limiter.store_cached_usage(&matched, WindowId(record.window_id)).await {
                 return Err(RegionError::Unconfirmed);
             }
         }
@@ -197,7 +267,7 @@ impl LimitStore<'_> {
         let counts_apart = record.quota.is_none() && !self.limit.can_exceed_quota();
         let (raised, other) = if counts_apart { (second, own) } else { (own, second) };
 
-        let region = region_number(self.fleet.own_region());
+        let region = region_number(self.target.peers.own_region());
         let total = write.imported.saturating_sub(other.imported(region)).min(MAX_COUNT);
         let added = total.saturating_sub(raised.imported(region));
         if added > 0 {
@@ -207,7 +277,7 @@ impl LimitStore<'_> {
         self.call(Purpose::Report, &self.matched(record, 0), record.window_id).await?;
 
         let score = Score::from_usage(before.saturating_add(added), record.quota);
-        let scores = &self.fleet.limiter().callers().scores;
+        let scores = &self.target.limiter.callers().scores;
         if !self.policy.labels.is_empty() {
             scores.note(self.limit.id, record.caller(), WindowId(record.window_id), score);
         }
@@ -220,7 +290,7 @@ impl LimitStore<'_> {
     ) -> Result<Vec<Option<Profile>>, RegionError> {
         let keys: Vec<_> =
             records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
-        let catalog = self.fleet.limiter().store().catalog();
+        let catalog = self.target.limiter.store().catalog();
         let read = |(key, note): (&_, Option<Vec<u8>>)| {
             Ok(ProfileHistory::from_store(catalog, *key, &note.unwrap_or_default())?.latest())
         };
@@ -229,7 +299,7 @@ impl LimitStore<'_> {
 
     async fn write_labels(&self, writes: &[Write]) -> Result<(), RegionError> {
         // All limits of a policy share a profile, so it must outlive the usage of each.
-        let now = self.fleet.limiter().cluster_time();
+        let now = self.target.limiter.cluster_time();
         let expiries = self.policy.limits.iter().map(|limit| {
             // This anchor gives every billing period its latest end.
             let latest = limit.window.at_anchor(Anchor::new(12, 31));
@@ -257,7 +327,7 @@ impl LimitStore<'_> {
             updates.push((name_key(&self.policy.id, record.caller()), history.encode().into()));
         }
 
-        let limiter = self.fleet.limiter();
+        let limiter = &self.target.limiter;
         let stored = store_histories(
             limiter.store().catalog(),
             &limiter.callers().names,

@@ -19,12 +19,11 @@ use tidegate_core::{
 
 use tidegate_text::cell;
 
-use super::{ImportOutcome, ImportStatus};
+use super::{ImportOutcome, ImportStatus, region::CallerWindow};
 use crate::{
     callers::{CallerId, CustomerDirectory, Profile, borrowed},
     fleet::{
         CallerQuota, LimitChoice, QueryError,
-        peers::messages::CallerWindow,
         usage::{
             choice::choose_name,
             queries::export::{id_fingerprint, unexportable_reason},
@@ -234,7 +233,7 @@ pub(super) struct RowCredit<'a> {
 /// A valid row.
 #[derive(Debug)]
 pub(super) struct Target<'a> {
-    /// As in [`Write::included`](crate::fleet::peers::messages::Write::included).
+    /// As in [`Write::included`](super::region::Write::included).
     pub(super) included: Option<u64>,
     pub(super) row: &'a ImportRow,
     pub(super) record: CallerWindow,

@@ -3,22 +3,21 @@
 //! A node can be ahead of its store in two ways: it has admitted usage that it could not write yet, or the store has
 //! lost data that is still in the node's cache.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
-use futures_util::future::{join, join_all};
-use tidegate_core::{engine::PendingUsage, finality::Process, ids::LimitId};
+use bincode::{Decode, Encode};
+use tidegate_core::{engine::PendingUsage, finality::Process, ids::LimitId, time::ClusterTime};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     callers::names_of,
-    fleet::{
-        Fleet, QueryError,
-        peers::{
-            error::RegionError,
-            messages::{Barrier, RegionQuery},
-            routing::read,
-        },
-    },
+    checkpoint::Reports,
+    control::LimiterControl,
+    fleet::QueryError,
+    hints::{HeldHints, Hint},
+    journal::JournalWriter,
+    peers::{EveryNode, Query, RegionError},
+    service::Limiter,
 };
 
 /// How long a node waits for its writes to drain.
@@ -42,30 +41,40 @@ pub(crate) fn require_all(outcomes: &[NodeOutcome]) -> Result<(), QueryError> {
     if blockers.is_empty() { Ok(()) } else { Err(QueryError::NodesNotReady(blockers)) }
 }
 
-impl Fleet {
-    /// Waits for this node and its connected siblings.
-    pub(crate) async fn region_barrier(&self, barrier: &Barrier) -> Vec<NodeOutcome> {
-        let region = self.own_region();
-        let query = &RegionQuery::NodeBarrier(barrier.clone());
-        let requests = self.peers_in(region).into_iter().map(|peer| async move {
-            let result = match timeout(SIBLING_TIMEOUT, self.send(&peer, region, query)).await {
-                Ok(Ok(bytes)) => read(&bytes).unwrap_or_else(Err),
-                _ if self.peers_in(region).contains(&peer) => Err(RegionError::Unresponsive),
-                // It has stopped or crashed, so waiting would not help.
-                _ => return None,
-            };
-            Some((Process::from(&peer), result))
-        });
+/// Waits until a node has written this usage.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct Barrier {
+    pub(crate) limit: u64,
+    pub(crate) window_ids: RangeInclusive<u64>,
+    /// A node that has not reported past this time does so at once.
+    pub(crate) report_through: ClusterTime,
+}
 
-        let (local, siblings) = join(self.node_barrier(barrier), join_all(requests)).await;
-        let own = Process::from(self.limiter().engine().incarnation());
-        siblings.into_iter().flatten().chain([(own, local)]).collect()
+impl Query for Barrier {
+    const NAME: &str = "barrier";
+    type Response = ();
+}
+
+impl Barrier {
+    pub(crate) const fn on_every_node(self) -> EveryNode<Self> {
+        EveryNode { query: self, within: SIBLING_TIMEOUT }
     }
+}
 
+/// Waits for this node's writes.
+pub(crate) struct Barriers {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) hints: Arc<HeldHints>,
+    pub(crate) journal: Arc<JournalWriter>,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl Barriers {
     /// Waits until this node's store has everything that the node knows of.
-    pub(crate) async fn node_barrier(&self, barrier: &Barrier) -> Result<(), RegionError> {
+    pub(crate) async fn wait(&self, barrier: &Barrier) -> Result<(), RegionError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        let label_flush = self.limiter().callers().names.request_flush();
+        let label_flush = self.limiter.callers().names.request_flush();
         while let Err(error) = self.check_drained(barrier, label_flush).await {
             if Instant::now() >= deadline {
                 return Err(error);
@@ -74,10 +83,10 @@ impl Fleet {
         }
 
         // The response is enough for this export. The report keeps the window final if this node falls silent.
-        let own = Process::from(self.limiter().engine().incarnation());
-        let listed = self.known_journal().registrations().get(&own).copied();
+        let own = Process::from(self.limiter.engine().incarnation());
+        let listed = self.journal.known_journal().registrations().get(&own).copied();
         if listed.is_some_and(|listed| listed.through < barrier.report_through) {
-            let _ = timeout(REPORT_TIMEOUT, self.report(REPORT_TIMEOUT / 2)).await;
+            let _ = timeout(REPORT_TIMEOUT, self.reports.report(REPORT_TIMEOUT / 2)).await;
         }
         Ok(())
     }
@@ -92,12 +101,12 @@ impl Fleet {
         }
 
         // An idle node would notice a loss only at its next probe.
-        self.read_epochs().await?;
-        let limiter = self.limiter();
+        read_epochs(&self.limiter).await?;
+        let limiter = &self.limiter;
         if limiter.status().restore.running || self.control.is_moving_snapshot() {
             return Err(RegionError::Restoring);
         }
-        self.record_news().await?;
+        self.journal.record_news().await?;
 
         let policies = limiter.policies();
         let policy = policies.limit(LimitId(barrier.limit)).map(|(policy, _)| names_of(&policy.id));
@@ -107,15 +116,23 @@ impl Fleet {
         Ok(())
     }
 
-    /// Reads the epoch of each shard from the store, and starts restoring those that have lost data.
-    pub(crate) async fn read_epochs(&self) -> Result<Vec<u64>, RegionError> {
-        let limiter = self.limiter();
-        limiter.store().refresh_epochs().await?;
-
-        let epochs = limiter.store().epochs();
-        for &(shard, epoch) in &epochs {
-            limiter.engine().handle_epoch(shard, epoch);
-        }
-        Ok(epochs.into_iter().map(|(_, epoch)| epoch.0).collect())
+    /// The matching units that no store has confirmed: this node's, and those that it holds for other regions.
+    fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+        let hints = self.hints.all();
+        let held = hints.iter().flat_map(Hint::usage).filter(&wanted);
+        let local = self.limiter.engine().pending_usage(&wanted);
+        // A settlement without new usage may still refund its reservation.
+        held.map(|usage| usage.units.max(1)).fold(local, u64::saturating_add)
     }
+}
+
+/// Reads the epoch of each shard from the store, and starts restoring those that have lost data.
+pub(crate) async fn read_epochs(limiter: &Limiter) -> Result<Vec<u64>, RegionError> {
+    limiter.store().refresh_epochs().await?;
+
+    let epochs = limiter.store().epochs();
+    for &(shard, epoch) in &epochs {
+        limiter.engine().handle_epoch(shard, epoch);
+    }
+    Ok(epochs.into_iter().map(|(_, epoch)| epoch.0).collect())
 }

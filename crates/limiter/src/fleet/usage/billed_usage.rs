@@ -1,19 +1,38 @@
 //! Finds out whether a billed count has usage, so that a reload does not drop it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use bincode::{Decode, Encode};
 use tidegate_core::{ids::Caller, policy::BilledCount, store::Record};
 use tidegate_store::catalog::{CallerSlice, SliceWalk};
 
-use crate::fleet::{
-    Fleet, QueryError,
-    peers::{error::RegionError, messages::RegionQuery},
+use crate::{
+    fleet::QueryError,
+    journal::JournalWriter,
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// Only a count without usage is scanned to its end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Fleet {
+/// Which of these billed counts have usage in a region's store.
+#[derive(Encode, Decode)]
+pub(crate) struct CountsWithUsageQuery(pub(crate) Vec<BilledCount>);
+
+impl Query for CountsWithUsageQuery {
+    const NAME: &str = "counts_with_usage";
+    type Response = Vec<BilledCount>;
+}
+
+/// Looks for usage of billed counts.
+pub struct BilledUsage {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) journal: Arc<JournalWriter>,
+}
+
+impl BilledUsage {
     /// Returns those of `counts` that have usage in any region.
     ///
     /// # Errors
@@ -23,8 +42,8 @@ impl Fleet {
         &self,
         mut counts: Vec<BilledCount>,
     ) -> Result<Vec<BilledCount>, QueryError> {
-        let query = RegionQuery::CountsWithUsage(counts.clone());
-        let regions = self.gather::<Vec<BilledCount>>(&self.regions(), &query, SCAN_TIMEOUT).await;
+        let query = CountsWithUsageQuery(counts.clone());
+        let regions = self.peers.gather(&self.peers.regions(), &query, SCAN_TIMEOUT).await;
 
         let asked = counts.len();
         counts.retain(|count| regions.responded.iter().any(|(_, used)| used.contains(count)));
@@ -49,7 +68,7 @@ impl Fleet {
 
     /// Whether this region's store has usage of `count` in a window that can still be exported.
     pub(crate) async fn has_usage(&self, count: &BilledCount) -> Result<bool, RegionError> {
-        let (window, now) = (count.window(), self.limiter().cluster_time());
+        let (window, now) = (count.window(), self.limiter.cluster_time());
         let is_used = |(caller, record): &(Caller, Record)| {
             window.is_none_or(|window| {
                 let current = caller.align(window).id_at(now);
@@ -58,8 +77,8 @@ impl Fleet {
         };
 
         // Usage that this node writes during the scan may land in a slice that was already read.
-        let was_behind = self.is_behind();
-        let catalog = self.limiter().store().catalog();
+        let was_behind = self.journal.is_behind();
+        let catalog = self.limiter.store().catalog();
         for id in [count.id, count.id.unlimited()] {
             let mut walk = SliceWalk::new(CallerSlice::new(0));
             for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {

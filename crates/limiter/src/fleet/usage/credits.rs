@@ -5,21 +5,16 @@ use std::{collections::BTreeSet, time::Duration};
 use bincode::{Decode, Encode};
 use tidegate_core::{
     engine::{CreditError, CreditOutcome},
-    ids::LimitId,
+    ids::{Caller, LimitId},
     policy::Limit,
     time::ClusterTime,
 };
 
 use crate::{
-    callers::ResolvedCaller,
-    fleet::{
-        Fleet, QueryError,
-        peers::{
-            error::RegionError,
-            messages::{CreditQuery, RegionQuery},
-        },
-    },
-    service::AdjustmentError,
+    callers::{Profile, ResolvedCaller},
+    fleet::QueryError,
+    peers::{Peers, Query, RegionError},
+    service::{AdjustmentError, Limiter},
 };
 
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,14 +27,37 @@ type CreditReply = Result<(u64, u64, u64, u64), Rejection>;
 #[error("{0}")]
 pub(crate) struct Rejection(String);
 
-impl Fleet {
+/// A credit, and the caller as the sender has resolved it.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct CreditQuery {
+    pub(crate) limit: u64,
+    pub(crate) caller: Caller,
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) profile: Profile,
+    pub(crate) stored: Option<Profile>,
+    pub(crate) amount: u64,
+    pub(crate) idempotency_key: String,
+}
+
+impl Query for CreditQuery {
+    const NAME: &str = "credit";
+    type Response = CreditReply;
+}
+
+/// Grants credits in other regions, and for them.
+pub struct Credits {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+}
+
+impl Credits {
     /// Has `region` grant a credit.
     ///
     /// # Errors
     ///
     /// [`QueryError::NotFound`] for an unknown region, and [`QueryError::Unsupported`] if the region rejects the credit.
     /// After any other error, the credit may have been applied.
-    pub async fn credit_in(
+    pub async fn grant_in(
         &self,
         region: &str,
         caller: &ResolvedCaller<'_>,
@@ -47,7 +65,7 @@ impl Fleet {
         amount: u64,
         idempotency_key: Option<&str>,
     ) -> Result<CreditOutcome, QueryError> {
-        let regions = self.regions();
+        let regions = self.peers.regions();
         if !regions.iter().any(|known| known == region) {
             let message =
                 format!("there is no such region: the regions are {}", regions.join(", "));
@@ -57,7 +75,7 @@ impl Fleet {
         // Peers never see a caller's other attributes, which may include its API key.
         let attributes = caller.known_attributes();
         let labels = caller.policy.shown(&attributes);
-        let query = RegionQuery::Credit(Box::new(CreditQuery {
+        let query = CreditQuery {
             limit: limit.id.0,
             caller: caller.id,
             labels: labels.map(|(name, value)| (name.into(), value.into())).collect(),
@@ -67,9 +85,8 @@ impl Fleet {
             // Routing may try several nodes, which must not each grant the credit.
             idempotency_key: idempotency_key
                 .map_or_else(|| rand::random::<u64>().to_string(), str::to_owned),
-        }));
-        let mut responses =
-            self.gather::<CreditReply>(&[region.to_owned()], &query, CREDIT_TIMEOUT).await;
+        };
+        let mut responses = self.peers.gather(&[region.to_owned()], &query, CREDIT_TIMEOUT).await;
         let Some((_, reply)) = responses.responded.pop() else {
             return Err(QueryError::MissingRegions(responses.missing));
         };
@@ -84,7 +101,7 @@ impl Fleet {
         &self,
         query: &CreditQuery,
     ) -> Result<CreditReply, RegionError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let (policy, limit) =
             policies.limit(LimitId(query.limit)).ok_or(RegionError::UnknownLimit)?;
         let caller = ResolvedCaller {
@@ -98,10 +115,7 @@ impl Fleet {
             other_periods: BTreeSet::new(),
         };
 
-        match self
-            .limiter()
-            .credit(&caller, limit, query.amount, Some(&query.idempotency_key))
-            .await
+        match self.limiter.credit(&caller, limit, query.amount, Some(&query.idempotency_key)).await
         {
             Ok(CreditOutcome { credit, quota, used, until }) => {
                 Ok(Ok((credit, quota, used, until.0)))

@@ -1,10 +1,8 @@
 //! Deletes a policy's usage in all regions, to free the memory that a flood has taken.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
+use bincode::{Decode, Encode};
 use futures_util::future::join;
 use serde::Serialize;
 use tidegate_core::{
@@ -13,13 +11,13 @@ use tidegate_core::{
 };
 use tokio::time::timeout;
 
+use super::orphans::{ListedCountsQuery, listed_counts};
 use crate::{
     background::store_pressure::{REQUEST_LIMITS, groups_of},
     callers::names_of,
-    fleet::{
-        Fleet, QueryError,
-        peers::{error::RegionError, messages::RegionQuery},
-    },
+    fleet::QueryError,
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// Enough for tens of millions of callers.
@@ -38,7 +36,31 @@ pub struct FreedMemory {
     pub kept: Vec<String>,
 }
 
-impl Fleet {
+/// Has a region delete these groups of limits. The response is the number of entries, or `None` if they have bills.
+#[derive(Encode, Decode)]
+pub(crate) struct FreeQuery(pub(crate) Vec<u32>);
+
+impl Query for FreeQuery {
+    const NAME: &str = "free";
+    type Response = Option<u64>;
+}
+
+/// Has a sibling drop what it has yet to write in these groups.
+#[derive(Encode, Decode)]
+pub(crate) struct DiscardQuery(pub(crate) Vec<u32>);
+
+impl Query for DiscardQuery {
+    const NAME: &str = "discard";
+    type Response = ();
+}
+
+/// Deletes policies' usage.
+pub struct FreeMemory {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+}
+
+impl FreeMemory {
     /// Deletes the counts, bans, reservations and labels of the policy with this name or `id`, in every region.
     ///
     /// # Errors
@@ -56,13 +78,15 @@ impl Fleet {
             loaded.unwrap_or_else(|| Vec::from_iter(groups_of(&Policy::new(name, Vec::new()))));
 
         // `force` is an administrator's word to this region only. The others decide for themselves.
-        let (others, query) = (self.other_regions(), RegionQuery::Free(groups.clone()));
+        let (others, query) = (self.peers.other_regions(), FreeQuery(groups.clone()));
         let local = timeout(FREE_TIMEOUT, self.free_groups(&groups));
         let (mut responses, local) =
-            join(self.gather::<Option<u64>>(&others, &query, FREE_TIMEOUT), local).await;
+            join(self.peers.gather(&others, &query, FREE_TIMEOUT), local).await;
         match local.unwrap_or(Err(RegionError::TimedOut(FREE_TIMEOUT))) {
-            Ok(count) => responses.responded.push((self.own_region().into(), Some(count))),
-            Err(error) => responses.missing.push((self.own_region().into(), error.to_string())),
+            Ok(count) => responses.responded.push((self.peers.own_region().into(), Some(count))),
+            Err(error) => {
+                responses.missing.push((self.peers.own_region().into(), error.to_string()))
+            }
         }
 
         let mut freed = FreedMemory { deleted: BTreeMap::new(), kept: Vec::new() };
@@ -83,7 +107,7 @@ impl Fleet {
         if name == REQUEST_LIMITS {
             return Ok(Some(vec![LimitId::AD_HOC.group()]));
         }
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let versions: Vec<_> = policies.with_domains().filter(|it| it.is_known_as(name)).collect();
         if versions.is_empty() {
             let message = format!(
@@ -104,11 +128,11 @@ impl Fleet {
 
     /// Fails if the policy has a billed count that this node does not define: an orphan, or one of other nodes.
     async fn require_no_listed_count(&self, name: &str) -> Result<(), QueryError> {
-        let (regions, query) = (self.regions(), RegionQuery::ListedCounts);
-        let lists = self.gather::<BTreeSet<BilledCount>>(&regions, &query, LIST_TIMEOUT).await;
+        let (regions, query) = (self.peers.regions(), ListedCountsQuery);
+        let lists = self.peers.gather(&regions, &query, LIST_TIMEOUT).await;
         let mut counts = lists.require_all()?.into_iter().flat_map(|(_, list)| list);
 
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let listed = counts.find(|count| {
             policies.with_domains().any(|it| it.is_known_as(name) && *it.id == *count.policy_id())
         });
@@ -127,8 +151,8 @@ impl Fleet {
         &self,
         groups: &[u32],
     ) -> Result<Option<u64>, RegionError> {
-        let policies = self.limiter().policies();
-        let mut billed = self.listed_counts().await?;
+        let policies = self.limiter.policies();
+        let mut billed = listed_counts(&self.limiter).await?;
         billed.retain(|count| !policies.accounts_for(count));
         billed.extend(policies.billed_counts());
 
@@ -143,17 +167,17 @@ impl Fleet {
     async fn free_groups(&self, groups: &[u32]) -> Result<u64, RegionError> {
         // What the nodes have queued while the store was full would fill it again.
         self.discard_unwritten(groups);
-        self.ask_siblings::<()>(&RegionQuery::NodeDiscard(groups.to_vec()), DISCARD_TIMEOUT).await;
+        self.peers.ask_siblings(&DiscardQuery(groups.to_vec()), DISCARD_TIMEOUT).await;
 
         let mut deleted = 0;
         for group in groups {
-            deleted += self.limiter().store().remove_group(*group).await?;
+            deleted += self.limiter.store().remove_group(*group).await?;
         }
         Ok(deleted)
     }
 
     pub(crate) fn discard_unwritten(&self, groups: &[u32]) {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         limiter.engine().discard_unwritten(limiter.clock().now(), groups);
         limiter.callers().names.discard(groups);
     }

@@ -2,35 +2,27 @@
 //!
 //! A sibling adopts them into its own queues. Failing that, a node of another region holds them as *hints*, and
 //! returns them once a node of their region is back. Writes are idempotent, so a hint may be delivered twice, and also be
-//! resumed from the node's [checkpoint](super::checkpoints).
+//! resumed from the node's [checkpoint](crate::checkpoint).
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use bincode::{Decode, Encode};
 use futures_util::future::{join, join_all};
-use tidegate_core::{
-    engine::{PendingUsage, PendingWrite, TakenRefund, UnappliedRefund},
-    ids::Incarnation,
-    time::{ClusterTime, Micros},
-};
+use tidegate_core::{engine::PendingWrite, ids::Incarnation, time::Micros};
 use tidegate_system::clock;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
 use crate::{
     background::lost_usage,
-    codec,
-    fleet::{
-        Fleet,
-        peers::{
-            error::RegionError,
-            messages::{Hint, RegionQuery},
-            routing::read,
-        },
-    },
+    checkpoint::Checkpoints,
+    control::LimiterControl,
+    hints::{HeldHints, Hint},
+    journal::JournalWriter,
+    peers::{Peers, Query, RegionError, read},
+    service::Limiter,
 };
 
-/// The hint size. Each hint must fit in one request.
-const MAX_HINT_BYTES: usize = 48_000;
 /// The total size of the hints that a node holds for other regions.
 const MAX_HELD_BYTES: usize = 64 << 20;
 /// How long a hint waits for its region to return.
@@ -42,15 +34,6 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The hints that this node is responsible for.
-#[derive(Debug, Default)]
-pub(crate) struct HeldHints {
-    by_id: BTreeMap<u128, Hint>,
-    pub(crate) is_stopping: bool,
-    /// Whether the stopping node has taken usage out of its engine. The store still lacks it once a peer has it.
-    has_left_usage: bool,
-}
-
 /// The result of a handoff, for a stopping node's last checkpoint.
 pub(crate) struct HandoffOutcome {
     /// Its hints, unless they are with a sibling.
@@ -59,80 +42,35 @@ pub(crate) struct HandoffOutcome {
     is_with_sibling: bool,
 }
 
-impl HeldHints {
-    /// Whether the store of `region`, which is this node's, lacks usage that is not in the engine.
-    pub(crate) fn has_usage_for(&self, region: &str) -> bool {
-        self.has_left_usage
-            || self.by_id.values().any(|hint| hint.is_for(region) && hint.has_writes())
-    }
+/// Pending writes of a stopping node, for the receiver to adopt or hold.
+#[derive(Encode, Decode)]
+pub(crate) struct HintQuery(pub(crate) Hint);
+
+impl Query for HintQuery {
+    const NAME: &str = "hint";
+    type Response = ();
 }
 
-impl Hint {
-    fn new(region: &str, created: ClusterTime, writes: &[PendingWrite]) -> Self {
-        Self {
-            id: rand::random(),
-            region: region.to_owned(),
-            created,
-            writes: codec::encode(&writes).into(),
-            handoff: None,
-        }
-    }
+/// Has a node save the hints that it has accepted. The response says whether they are on disk.
+#[derive(Encode, Decode)]
+pub(crate) struct CheckpointQuery;
 
-    /// Divides a region's pending writes into hints.
-    pub(crate) fn pack(
-        region: &str,
-        created: ClusterTime,
-        pending: impl IntoIterator<Item = PendingWrite>,
-    ) -> Vec<Self> {
-        let mut hints = Vec::new();
-        let mut writes = Vec::new();
-        let mut bytes = 0;
-        for write in pending {
-            let size = codec::encode(&write).len();
-            if bytes + size > MAX_HINT_BYTES {
-                hints.push(Self::new(region, created, &mem::take(&mut writes)));
-                bytes = 0;
-            }
-            writes.push(write);
-            bytes += size;
-        }
-        if !writes.is_empty() {
-            hints.push(Self::new(region, created, &writes));
-        }
-        hints
-    }
-
-    pub(crate) fn is_for(&self, region: &str) -> bool {
-        self.region == region
-    }
-
-    pub(crate) fn has_writes(&self) -> bool {
-        *self.writes != *codec::encode(&Vec::<PendingWrite>::new())
-    }
-
-    fn pending_writes(&self) -> Vec<PendingWrite> {
-        codec::decode(&self.writes).unwrap_or_default()
-    }
-
-    fn usage(&self) -> Vec<PendingUsage> {
-        self.pending_writes().iter().flat_map(PendingWrite::usage).collect()
-    }
-
-    fn size(&self) -> usize {
-        size_of::<Self>()
-            + self.region.len()
-            + self.writes.len()
-            + codec::encode(&self.handoff).len()
-    }
+impl Query for CheckpointQuery {
+    const NAME: &str = "checkpoint";
+    type Response = bool;
 }
 
-impl Fleet {
-    /// Takes over a sibling's refund, unless this node has already handed off the charge.
-    pub(crate) fn accept_refund(&self, refund: &UnappliedRefund) -> TakenRefund {
-        let held = self.hints.lock();
-        if held.is_stopping { TakenRefund::new() } else { self.limiter().take_refund(refund) }
-    }
+/// Hands off and takes over pending writes.
+pub(crate) struct Handoff {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+    pub(crate) hints: Arc<HeldHints>,
+    pub(crate) journal: Arc<JournalWriter>,
+    pub(crate) checkpoints: Checkpoints,
+}
 
+impl Handoff {
     /// Adopts a hint for the local region, or holds one for another region.
     pub(crate) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
         // Locked throughout, so that nothing is adopted after `hand_off` has emptied the queues.
@@ -140,7 +78,7 @@ impl Fleet {
         if held.is_stopping {
             return Err(RegionError::Stopping);
         }
-        if hint.region == self.own_region() {
+        if hint.region == self.peers.own_region() {
             return self.adopt(hint);
         }
 
@@ -152,10 +90,10 @@ impl Fleet {
     }
 
     fn adopt(&self, hint: &Hint) -> Result<(), RegionError> {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let writes: Vec<PendingWrite> = read(&hint.writes)?;
         let (policies, now) = (limiter.policies(), limiter.clock().now());
-        let lost = self.adopt_usage(hint.handoff.as_ref(), || {
+        let lost = self.journal.adopt_usage(hint.handoff.as_ref(), || {
             limiter.engine().adopt_pending(&policies, &limiter.hash_key(), now, &writes)
         })?;
 
@@ -168,27 +106,10 @@ impl Fleet {
         Ok(())
     }
 
-    pub(crate) fn hold_hints(&self, hints: Vec<Hint>) {
-        self.hints.lock().by_id.extend(hints.into_iter().map(|hint| (hint.id, hint)));
-    }
-
-    pub(crate) fn held_hints(&self) -> Vec<Hint> {
-        self.hints.lock().by_id.values().cloned().collect()
-    }
-
     /// Queues the hints for the local region that came from a checkpoint, as far as the queues have capacity.
     fn adopt_held_hints(&self) {
-        let region = self.own_region();
+        let region = self.peers.own_region();
         self.hints.lock().by_id.retain(|_, hint| !hint.is_for(region) || self.adopt(hint).is_err());
-    }
-
-    /// The matching units that no store has confirmed: this node's, and those that it holds for other regions.
-    pub(crate) fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
-        let hints = self.hints_by_region();
-        let held = hints.values().flatten().flat_map(Hint::usage).filter(&wanted);
-        let local = self.limiter().engine().pending_usage(&wanted);
-        // A settlement without new usage may still refund its reservation.
-        held.map(|usage| usage.units.max(1)).fold(local, u64::saturating_add)
     }
 
     /// Returns held hints to their regions, and expires those that have waited too long. Never returns.
@@ -199,11 +120,11 @@ impl Fleet {
         loop {
             ticks.tick().await;
             self.adopt_held_hints();
-            for (region, hints) in self.hints_by_region() {
-                self.deliver(hints, self.peers_in(&region)).await;
+            for (region, hints) in self.hints.by_region() {
+                self.deliver(hints, self.peers.peers_in(&region)).await;
             }
 
-            let now = self.limiter().cluster_time();
+            let now = self.limiter.cluster_time();
             let is_expired = |hint: &Hint| now.since(hint.created) > HINT_TTL;
             self.discard_hints(is_expired, "none of its nodes took it back within a day");
         }
@@ -213,14 +134,14 @@ impl Fleet {
     pub(crate) async fn hand_off(&self, deadline: Instant) -> HandoffOutcome {
         self.hints.lock().is_stopping = true;
         self.hold_pending_writes();
-        lost_usage::log_engine_losses(self.limiter());
-        self.observe().stop();
-        let copies = self.held_hints();
+        lost_usage::log_engine_losses(&self.limiter);
+        self.journal.observe().stop();
+        let copies = self.hints.all();
 
         let handoff = async {
             // Pending usage keeps the registration open anyway, and a slow store must not use up the time to hand it off.
-            let has_usage = self.hints.lock().has_usage_for(self.own_region());
-            if !has_usage && self.limiter().store().is_reachable() {
+            let has_usage = self.hints.lock().has_usage_for(self.peers.own_region());
+            if !has_usage && self.limiter.store().is_reachable() {
                 let _ = timeout(JOURNAL_TIMEOUT, self.end_registration()).await;
             }
             self.describe_handoff();
@@ -230,8 +151,8 @@ impl Fleet {
             receivers.sort();
             receivers.dedup();
             match &receivers[..] {
-                [sibling] if sibling.id.region.as_str() == self.own_region() => {
-                    self.held_hints().is_empty() && self.request_checkpoint(sibling).await
+                [sibling] if sibling.id.region.as_str() == self.peers.own_region() => {
+                    self.hints.all().is_empty() && self.request_checkpoint(sibling).await
                 }
                 _ => false,
             }
@@ -239,7 +160,8 @@ impl Fleet {
 
         // Both at once, since the process may be killed while it waits for either a peer or the disk.
         let (_, is_saved) =
-            join(self.final_checkpoint(copies.clone(), false), timeout_at(deadline, handoff)).await;
+            join(self.checkpoints.save_final(copies.clone(), false), timeout_at(deadline, handoff))
+                .await;
         let is_with_sibling = is_saved == Ok(true) && copies.iter().any(Hint::has_writes);
         HandoffOutcome {
             copies: if is_with_sibling { Vec::new() } else { copies },
@@ -249,21 +171,21 @@ impl Fleet {
 
     /// When a whole region stops, its nodes all change the journal at once. One succeeds in each round.
     async fn end_registration(&self) {
-        while let Err(RegionError::Contended(_)) = self.update_journal(&mut |_| ()).await {}
+        while let Err(RegionError::Contended(_)) = self.journal.update(&mut |_| ()).await {}
     }
 
     /// Makes the hints for this region the parts of one handoff, unless the journal has all that this process knows.
     fn describe_handoff(&self) {
         let mut held = self.hints.lock();
-        let reporter = self.finality.reporter.lock();
+        let reporter = self.journal.reporter();
         // The rest of a snapshot can only be resumed from the state directory.
         if reporter.has_ended() || self.control.is_moving_snapshot() {
             return;
         }
 
-        let mut first = Hint::new(self.own_region(), self.limiter().cluster_time(), &[]);
+        let mut first = Hint::new(self.peers.own_region(), self.limiter.cluster_time(), &[]);
         let own: Vec<_> =
-            held.by_id.values_mut().filter(|hint| hint.is_for(self.own_region())).collect();
+            held.by_id.values_mut().filter(|hint| hint.is_for(self.peers.own_region())).collect();
         let parts = reporter.hand_off(own.len() as u32);
         for (hint, part) in [&mut first].into_iter().chain(own).zip(parts) {
             hint.handoff = Some(part);
@@ -276,7 +198,7 @@ impl Fleet {
         let HandoffOutcome { mut copies, is_with_sibling } = handoff;
         // A store call can outlive the response to its check, and fail only now.
         self.hold_pending_writes();
-        let held = self.held_hints();
+        let held = self.hints.all();
         copies.retain(|copy| held.iter().all(|hint| hint.id != copy.id));
         copies.extend(held);
 
@@ -285,12 +207,12 @@ impl Fleet {
             .flat_map(Hint::usage)
             .map(|usage| usage.units)
             .fold(0, u64::saturating_add);
-        if !self.final_checkpoint(copies, is_with_sibling).await {
+        if !self.checkpoints.save_final(copies, is_with_sibling).await {
             self.discard_hints(
                 |_| true,
                 "this node is stopping, and no store or peer confirmed it",
             );
-            let callers = self.limiter().callers().names.unwritten().len();
+            let callers = self.limiter.callers().names.unwritten().len();
             if callers > 0 {
                 warn!(callers, "no store or peer confirmed some labels, so exports may lack them");
             }
@@ -300,38 +222,32 @@ impl Fleet {
                 "saved pending usage in the state directory: start this node again within a day, and before its next window ends"
             );
         }
-        lost_usage::log_engine_losses(self.limiter());
+        lost_usage::log_engine_losses(&self.limiter);
     }
 
     fn hold_pending_writes(&self) {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let writes = limiter.engine().take_pending(&limiter.hash_key(), limiter.clock().now());
-        self.hold_hints(Hint::pack(self.own_region(), limiter.cluster_time(), writes));
+        self.hints.hold(Hint::pack(self.peers.own_region(), limiter.cluster_time(), writes));
         let mut held = self.hints.lock();
-        held.has_left_usage = held.has_usage_for(self.own_region());
+        held.has_left_usage = held.has_usage_for(self.peers.own_region());
     }
 
     /// Offers all held hints to peers, those of their own region first. Returns the peers that took any.
     async fn deliver_all(&self) -> Vec<Incarnation> {
-        let deliveries = self.hints_by_region().into_iter().map(|(home, hints)| {
-            let mut regions = self.regions();
+        let deliveries = self.hints.by_region().into_iter().map(|(home, hints)| {
+            let mut regions = self.peers.regions();
             regions.sort_by_key(|region| *region != home);
-            self.deliver(hints, regions.iter().flat_map(|region| self.peers_in(region)).collect())
+            self.deliver(
+                hints,
+                regions.iter().flat_map(|region| self.peers.peers_in(region)).collect(),
+            )
         });
         join_all(deliveries).await.concat()
     }
 
     async fn request_checkpoint(&self, peer: &Incarnation) -> bool {
-        let response = self.send(peer, peer.id.region.as_str(), &RegionQuery::Checkpoint).await;
-        response.and_then(|bytes| read(&bytes)).unwrap_or(false)
-    }
-
-    fn hints_by_region(&self) -> BTreeMap<String, Vec<Hint>> {
-        let mut regions: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for hint in self.hints.lock().by_id.values() {
-            regions.entry(hint.region.clone()).or_default().push(hint.clone());
-        }
-        regions
+        self.peers.send(peer, peer.id.region.as_str(), &CheckpointQuery).await.unwrap_or(false)
     }
 
     /// Offers hints to each peer in turn, and returns those that took any. A hint stays held until it is acknowledged,
@@ -366,20 +282,21 @@ impl Fleet {
     }
 
     async fn send_hint(&self, peer: &Incarnation, hint: &Hint) -> Result<(), RegionError> {
-        let query = RegionQuery::Handoff(hint.clone());
-        let response = timeout(PEER_TIMEOUT, self.send(peer, peer.id.region.as_str(), &query));
+        let query = HintQuery(hint.clone());
+        let response =
+            timeout(PEER_TIMEOUT, self.peers.send(peer, peer.id.region.as_str(), &query));
         response.await.map_err(|_| RegionError::HandoffTimedOut)??;
         self.hints.lock().by_id.remove(&hint.id);
         Ok(())
     }
 
     fn discard_hints(&self, is_lost: impl Fn(&Hint) -> bool, reason: &str) {
-        for (region, mut hints) in self.hints_by_region() {
+        for (region, mut hints) in self.hints.by_region() {
             hints
                 .retain(|hint| is_lost(hint) && self.hints.lock().by_id.remove(&hint.id).is_some());
             let reason = format!("it belongs to region {region}, but {reason}");
             let writes: Vec<_> = hints.iter().flat_map(Hint::pending_writes).collect();
-            lost_usage::discard(self.limiter(), &writes, &reason);
+            lost_usage::discard(&self.limiter, &writes, &reason);
         }
     }
 }

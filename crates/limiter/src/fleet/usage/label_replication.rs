@@ -5,10 +5,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
 
+use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
@@ -25,14 +27,10 @@ use crate::{
         HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, ProfileHistory, names_of,
         store_histories,
     },
-    control::ConnectionState,
-    fleet::{
-        Fleet,
-        peers::{
-            error::RegionError,
-            messages::{Batch, ProfileQuery, RegionQuery},
-        },
-    },
+    control::{ConnectionState, LimiterControl},
+    hints::HeldHints,
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// A batch must fit into one request to a peer.
@@ -63,42 +61,99 @@ struct Repair {
 /// The last walk through each policy's profiles, which tells how large a range of them may be.
 type Walks = BTreeMap<u64, SliceWalk>;
 
-impl Fleet {
-    pub(crate) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
-        let limiter = self.limiter();
-        match query {
-            ProfileQuery::Merge(batch) => _ = self.merge_profiles(batch).await?,
-            ProfileQuery::Adopt(batch) => {
-                // Siblings that stop together must not leave their profiles with each other. The lock
-                // keeps this node's handoff from starting until the batch is adopted.
-                let held = self.hints.lock();
-                if held.is_stopping {
-                    return Err(RegionError::Stopping);
-                }
+/// Encoded histories, each with its caller ID and its policy's ID from `names_of`.
+type Batch = Vec<([u8; 16], u64, Arc<[u8]>)>;
 
-                for update in unpack(batch) {
-                    limiter.callers().names.adopt(update);
-                }
-            }
-            ProfileQuery::ChangedTerms(batch) => {
-                unpack(batch).for_each(|update| limiter.callers().names.end_runs(update));
-            }
-            ProfileQuery::Diff { policy, parts, digest: remote } => {
-                let Some(range) = SliceRange::new(parts.start, parts.len()) else {
-                    return Ok(Batch::new());
-                };
-                let mut batch = self.read_profiles(*policy, range).await?;
-                let local = digest(&batch);
-                batch.retain(|(id, ..)| local.get(&group_of(id)) != remote.get(&group_of(id)));
-                return Ok(batch);
-            }
+/// Changes from another region. The response is the number of profiles that they changed.
+#[derive(Encode, Decode)]
+pub(crate) struct MergeProfilesQuery(pub(crate) Batch);
+
+impl Query for MergeProfilesQuery {
+    const NAME: &str = "merge_profiles";
+    type Response = usize;
+}
+
+/// The unwritten profiles of a stopping node in the same region.
+#[derive(Encode, Decode)]
+pub(crate) struct AdoptProfilesQuery(pub(crate) Batch);
+
+impl Query for AdoptProfilesQuery {
+    const NAME: &str = "adopt_profiles";
+    type Response = ();
+}
+
+/// Histories in which a node of the same region has stored a change of terms.
+#[derive(Encode, Decode)]
+pub(crate) struct ChangedTermsQuery(pub(crate) Batch);
+
+impl Query for ChangedTermsQuery {
+    const NAME: &str = "changed_terms";
+    type Response = ();
+}
+
+/// The profiles that do not match the sender's digest, in these parts of one slice.
+#[derive(Encode, Decode)]
+pub(crate) struct ProfileDiffQuery {
+    pub(crate) policy: u64,
+    pub(crate) parts: Range<usize>,
+    pub(crate) digest: BTreeMap<u64, u64>,
+}
+
+impl Query for ProfileDiffQuery {
+    const NAME: &str = "profile_diff";
+    type Response = Batch;
+}
+
+/// Which of these groups of limits may have records in a slice of a region's store.
+#[derive(Encode, Decode)]
+pub(crate) struct GroupsInUseQuery {
+    pub(crate) slice: u8,
+    pub(crate) groups: BTreeSet<u32>,
+}
+
+impl Query for GroupsInUseQuery {
+    const NAME: &str = "groups_in_use";
+    type Response = BTreeSet<u32>;
+}
+
+/// Replicates profiles.
+pub(crate) struct Profiles {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+    pub(crate) hints: Arc<HeldHints>,
+}
+
+impl Profiles {
+    /// Responds to an [`AdoptProfilesQuery`].
+    pub(crate) fn adopt(&self, batch: &Batch) -> Result<(), RegionError> {
+        // Siblings that stop together must not leave their profiles with each other. The lock keeps this node's handoff
+        // from starting until the batch is adopted.
+        let held = self.hints.lock();
+        if held.is_stopping {
+            return Err(RegionError::Stopping);
         }
-        Ok(Batch::new())
+        unpack(batch).for_each(|update| self.limiter.callers().names.adopt(update));
+        Ok(())
+    }
+
+    /// Responds to a [`ChangedTermsQuery`].
+    pub(crate) fn end_runs(&self, batch: &Batch) {
+        unpack(batch).for_each(|update| self.limiter.callers().names.end_runs(update));
+    }
+
+    pub(crate) async fn diff(&self, query: &ProfileDiffQuery) -> Result<Batch, RegionError> {
+        let range = SliceRange::new(query.parts.start, query.parts.len());
+        let mut batch =
+            self.read_profiles(query.policy, range.ok_or(RegionError::Undecodable)?).await?;
+        let local = digest(&batch);
+        batch.retain(|(id, ..)| local.get(&group_of(id)) != query.digest.get(&group_of(id)));
+        Ok(batch)
     }
 
     /// Pushes changes to the other regions, and changes of terms to this region's nodes. Never returns.
     pub(crate) async fn push_profiles(&self) {
-        let names = &self.limiter().callers().names;
+        let names = &self.limiter.callers().names;
         let to_regions = async {
             loop {
                 names.has_unsent.notified().await;
@@ -109,8 +164,8 @@ impl Fleet {
             loop {
                 names.has_unannounced.notified().await;
                 for batch in pack(names.take_unannounced()) {
-                    let query = RegionQuery::Profiles(ProfileQuery::ChangedTerms(batch));
-                    self.ask_siblings::<Batch>(&query, PUSH_TIMEOUT).await;
+                    let query = ChangedTermsQuery(batch);
+                    self.peers.ask_siblings(&query, PUSH_TIMEOUT).await;
                 }
             }
         };
@@ -128,7 +183,7 @@ impl Fleet {
         loop {
             // A new epoch may mean lost data, and a region that reconnects may have changes that were never pushed.
             let regions = self.connected_regions();
-            let state = Some((self.limiter().store().epochs(), regions.clone()));
+            let state = Some((self.limiter.store().epochs(), regions.clone()));
             if state != last_state {
                 last_state = state;
                 urgent_slices = CallerSlice::COUNT;
@@ -142,7 +197,7 @@ impl Fleet {
             let started = Instant::now();
             slice = slice.wrapping_add(1);
             let result = self.repair_slice(&regions, slice, &mut walks).await;
-            let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
+            let nodes = 1 + self.peers.peers_in(self.peers.own_region()).len() as u32;
             let region_time = started.elapsed().min(TICK) * nodes;
             due = Instant::now() + (region_time * PAUSE_FACTOR).max(TICK);
             let is_complete = result.as_ref().is_ok_and(|repair| !repair.is_partial);
@@ -174,12 +229,12 @@ impl Fleet {
 
     /// Hands a stopping node's unwritten profiles to a sibling, or else to the other regions.
     pub(crate) async fn hand_off_profiles(&self, deadline: Instant) {
-        let names = &self.limiter().callers().names;
+        let names = &self.limiter.callers().names;
         let unwritten = async {
-            for peer in self.peers_in(self.own_region()) {
+            for peer in self.peers.peers_in(self.peers.own_region()) {
                 for batch in pack(names.unwritten()) {
-                    let query = RegionQuery::Profiles(ProfileQuery::Adopt(batch.clone()));
-                    let request = self.send(&peer, self.own_region(), &query);
+                    let query = AdoptProfilesQuery(batch.clone());
+                    let request = self.peers.send(&peer, self.peers.own_region(), &query);
                     if !matches!(time::timeout(PUSH_TIMEOUT, request).await, Ok(Ok(_))) {
                         break;
                     }
@@ -199,9 +254,9 @@ impl Fleet {
 
         let send = |batch: Batch| async move {
             let updates = unpack(&batch).collect();
-            let query = RegionQuery::Profiles(ProfileQuery::Merge(batch));
+            let query = MergeProfilesQuery(batch);
             let regions = self.connected_regions();
-            let responses = self.gather::<Batch>(&regions, &query, PUSH_TIMEOUT).await;
+            let responses = self.peers.gather(&regions, &query, PUSH_TIMEOUT).await;
             if responses.responded.is_empty() { Vec::new() } else { updates }
         };
         let requests: Vec<_> = pack(updates).into_iter().map(send).collect();
@@ -240,13 +295,13 @@ impl Fleet {
     /// The replicated policies. If they take several round trips, one is spent on leaving out those without records
     /// in any region. Their labels name no usage yet, and a later pass repairs them if that changes.
     async fn policies_to_repair(&self, regions: &[String], slice: u8) -> Vec<u64> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let mut replicated: Vec<_> = listed(&policies).filter(|it| is_replicated(it)).collect();
         if replicated.len() > MAX_DIFFS_IN_FLIGHT {
             let groups = replicated.iter().flat_map(|policy| policy.groups()).collect();
-            let query = RegionQuery::GroupsInUse { slice, groups };
-            let all = [regions, &[self.own_region().to_owned()]].concat();
-            let responses = self.gather::<BTreeSet<u32>>(&all, &query, DIFF_TIMEOUT).await;
+            let query = GroupsInUseQuery { slice, groups };
+            let all = [regions, &[self.peers.own_region().to_owned()]].concat();
+            let responses = self.peers.gather(&all, &query, DIFF_TIMEOUT).await;
             // A region that has failed may have any of them.
             if let Ok(responses) = responses.require_all() {
                 let used: BTreeSet<_> = responses.into_iter().flat_map(|(_, used)| used).collect();
@@ -270,9 +325,8 @@ impl Fleet {
             let own = self.read_profiles(policy, range).await?;
             repair.store_time += read_started.elapsed();
 
-            let diff = ProfileQuery::Diff { policy, parts: range.numbers(), digest: digest(&own) };
-            let mut responses =
-                self.gather::<Batch>(&regions, &RegionQuery::Profiles(diff), DIFF_TIMEOUT).await;
+            let diff = ProfileDiffQuery { policy, parts: range.numbers(), digest: digest(&own) };
+            let mut responses = self.peers.gather(&regions, &diff, DIFF_TIMEOUT).await;
             if responses.responded.is_empty()
                 && let Some((_, error)) = responses.missing.pop()
             {
@@ -296,7 +350,7 @@ impl Fleet {
     }
 
     async fn read_profiles(&self, policy: u64, range: SliceRange) -> Result<Batch, RegionError> {
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let annotations = catalog.find_annotations(LimitId(policy), range, b"").await?;
         // Leaving out an unreadable history also keeps it from spreading.
         let is_readable = |(caller, bytes): &(Caller, Vec<u8>)| {
@@ -311,16 +365,16 @@ impl Fleet {
     }
 
     /// Returns the number of profiles that changed.
-    async fn merge_profiles(&self, batch: &Batch) -> Result<usize, RegionError> {
+    pub(crate) async fn merge_profiles(&self, batch: &Batch) -> Result<usize, RegionError> {
         let replicated = self.replicated_policies();
         let updates: Vec<_> =
             unpack(batch).filter(|(key, _)| replicated.contains(&key.limit.0)).collect();
 
-        let catalog = self.limiter().store().catalog();
-        let names = &self.limiter().callers().names;
+        let catalog = self.limiter.store().catalog();
+        let names = &self.limiter.callers().names;
         let mut changes = 0;
         for chunk in updates.chunks(MAX_UPDATES) {
-            let now = self.limiter().cluster_time();
+            let now = self.limiter.cluster_time();
             changes += store_histories(catalog, names, chunk, Origin::Remote, Flow::Catalog, now)
                 .await?
                 .len();
@@ -329,7 +383,7 @@ impl Fleet {
     }
 
     fn replicated_policies(&self) -> BTreeSet<u64> {
-        listed(&self.limiter().policies())
+        listed(&self.limiter.policies())
             .filter(|policy| is_replicated(policy))
             .map(|policy| names_of(&policy.id).0)
             .collect()

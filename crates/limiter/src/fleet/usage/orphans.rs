@@ -3,8 +3,9 @@
 //! A reload cannot leave one behind, but a node that starts with other policies can. Every store therefore has a list
 //! of the billed counts that its nodes have defined.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bincode::{Decode, Encode};
 use tidegate_core::{
     policy::{BilledCount, PolicySet},
     time::Micros,
@@ -14,13 +15,14 @@ use tidegate_system::clock;
 use tokio::time::{self, Instant};
 use tracing::debug;
 
+use super::billed_usage::BilledUsage;
 use crate::{
     codec,
-    fleet::{
-        Fleet,
-        peers::{error::RegionError, messages::RegionQuery, stored_list::StoredList},
-    },
+    control::LimiterControl,
+    peers::{EveryNode, Peers, Query, RegionError},
+    service::Limiter,
     store_change::mark_if_billed,
+    stored_list::StoredList,
     telemetry::{ProblemBoard, ProblemKind},
 };
 
@@ -54,7 +56,62 @@ struct Unclaimed {
     unused: BTreeSet<BilledCount>,
 }
 
-impl Fleet {
+/// The billed counts that a node defines.
+#[derive(Encode, Decode)]
+pub(crate) struct CountsQuery;
+
+impl Query for CountsQuery {
+    const NAME: &str = "counts";
+    type Response = CountList;
+}
+
+/// The billed counts that a node may use instead of this one.
+#[derive(Encode, Decode)]
+pub(crate) struct AlternativesQuery(pub(crate) BilledCount);
+
+impl Query for AlternativesQuery {
+    const NAME: &str = "alternatives";
+    type Response = CountList;
+}
+
+impl AlternativesQuery {
+    pub(crate) const fn on_every_node(self) -> EveryNode<Self> {
+        EveryNode { query: self, within: NODE_TIMEOUT }
+    }
+}
+
+/// The billed counts that a region's store lists.
+#[derive(Encode, Decode)]
+pub(crate) struct ListedCountsQuery;
+
+impl Query for ListedCountsQuery {
+    const NAME: &str = "listed_counts";
+    type Response = CountList;
+}
+
+/// A region's orphans, or `None` if its list cannot be read.
+#[derive(Encode, Decode)]
+pub(crate) struct OrphansQuery;
+
+impl Query for OrphansQuery {
+    const NAME: &str = "orphans";
+    type Response = Option<Vec<BilledCount>>;
+}
+
+/// The list in this region's store.
+pub(crate) async fn listed_counts(limiter: &Limiter) -> Result<CountList, RegionError> {
+    Ok(COUNTS.read(limiter.store().catalog()).await?.unwrap_or_default())
+}
+
+/// Keeps the store's list of billed counts, and finds the orphans in it.
+pub(crate) struct Orphans {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+    pub(crate) billed_usage: Arc<BilledUsage>,
+}
+
+impl Orphans {
     /// Keeps the store's list current, and reports orphans. Never returns.
     pub(crate) async fn watch_billed_counts(&self) {
         let mut listed = self.control.base_policies();
@@ -128,26 +185,6 @@ impl Fleet {
         }
     }
 
-    /// The billed counts that the nodes of this region define.
-    pub(crate) async fn region_counts(&self) -> BTreeSet<BilledCount> {
-        let siblings =
-            self.ask_siblings::<BTreeSet<_>>(&RegionQuery::NodeCounts, NODE_TIMEOUT).await;
-        siblings.into_iter().flatten().chain(self.limiter().policies().billed_counts()).collect()
-    }
-
-    /// The billed counts that the nodes of this region may use instead of `count`.
-    pub(crate) async fn region_alternatives(&self, count: &BilledCount) -> BTreeSet<BilledCount> {
-        let query = RegionQuery::NodeAlternatives(count.clone());
-        let siblings = self.ask_siblings::<BTreeSet<_>>(&query, NODE_TIMEOUT).await;
-        let own = self.limiter().policies().alternatives_to(count);
-        siblings.into_iter().flatten().chain(own).collect()
-    }
-
-    /// The list in this region's store.
-    pub(crate) async fn listed_counts(&self) -> Result<BTreeSet<BilledCount>, RegionError> {
-        Ok(COUNTS.read(self.limiter().store().catalog()).await?.unwrap_or_default())
-    }
-
     /// Lists the billed counts of `policies`. Removes those that they discard or no longer bill, and the `obsolete` ones.
     /// A node that still bills one of them lists it again.
     async fn update_count_list(
@@ -177,27 +214,32 @@ impl Fleet {
             }
             Ok((list != before || renews && !list.is_empty()).then_some(list))
         };
-        COUNTS.change(self.limiter().store().catalog(), update).await
+        COUNTS.change(self.limiter.store().catalog(), update).await
     }
 
     /// Reads the list. The counts in `used` are known to have usage.
     async fn unclaimed_counts(&self, used: &[BilledCount]) -> Result<Unclaimed, RegionError> {
-        let mut list = self.listed_counts().await?;
-        let policies = self.limiter().policies();
+        let mut list = listed_counts(&self.limiter).await?;
+        let policies = self.limiter.policies();
         list.retain(|count| !policies.accounts_for(count));
 
         // During a rolling change, other nodes still count and export them.
         if !list.is_empty() {
-            let (regions, query) = (self.regions(), RegionQuery::RegionCounts);
-            let defined =
-                self.gather::<BTreeSet<BilledCount>>(&regions, &query, REGION_TIMEOUT).await;
-            let defined: Vec<_> = defined.responded.into_iter().flat_map(|(_, all)| all).collect();
+            let (regions, query) =
+                (self.peers.regions(), EveryNode { query: CountsQuery, within: NODE_TIMEOUT });
+            let defined = self.peers.gather(&regions, &query, REGION_TIMEOUT).await;
+            let defined: Vec<_> = defined
+                .responded
+                .into_iter()
+                .flat_map(|(_, nodes)| nodes.successes())
+                .flatten()
+                .collect();
             list.retain(|count| !defined.iter().any(|other| other.continues(count)));
         }
 
         let mut unclaimed = Unclaimed::default();
         for count in list {
-            if used.contains(&count) || self.has_usage(&count).await.unwrap_or(true) {
+            if used.contains(&count) || self.billed_usage.has_usage(&count).await.unwrap_or(true) {
                 unclaimed.orphans.push(count);
             } else {
                 unclaimed.unused.insert(count);

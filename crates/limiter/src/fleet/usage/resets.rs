@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, stream};
 use tidegate_core::{engine::CallerReset, policy::Limit};
 use tidegate_system::log_throttle::LogThrottle;
@@ -9,11 +10,8 @@ use tracing::warn;
 
 use crate::{
     callers::ResolvedCaller,
-    fleet::{
-        Fleet,
-        peers::{error::RegionError, messages::RegionQuery},
-    },
-    service::AdjustmentError,
+    peers::{Peers, Query, RegionError},
+    service::{AdjustmentError, Limiter},
 };
 
 /// Maximum resets per query.
@@ -24,7 +22,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum concurrent resets per query. They share the store's concurrency limit with checks.
 const MAX_CALLS: usize = 8;
 
-impl Fleet {
+/// Resets of regional limits and buckets, which replication does not carry.
+#[derive(Encode, Decode)]
+pub(crate) struct ResetsQuery(pub(crate) Vec<CallerReset>);
+
+impl Query for ResetsQuery {
+    const NAME: &str = "resets";
+    type Response = ();
+}
+
+/// Resets callers' usage in all regions.
+pub struct Resets {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+}
+
+impl Resets {
     /// Resets each caller's usage of a limit. Returns the regions that missed the reset of a regional limit or bucket.
     ///
     /// # Errors
@@ -34,7 +47,7 @@ impl Fleet {
         &self,
         targets: &[(ResolvedCaller<'_>, &Limit)],
     ) -> Result<Vec<String>, AdjustmentError> {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let at = limiter.cluster_time();
         let mut messages = Vec::new();
         for (caller, limit) in targets {
@@ -55,7 +68,7 @@ impl Fleet {
 
     /// Never returns.
     pub(crate) async fn send_resets(&self) {
-        let receiver = self.limiter().unsent_resets().receiver.lock().await;
+        let receiver = self.limiter.unsent_resets().receiver.lock().await;
         let batches = stream::unfold(receiver, async |mut receiver| {
             let mut batch = Vec::new();
             receiver.recv_many(&mut batch, MAX_BATCH).await;
@@ -68,7 +81,7 @@ impl Fleet {
     async fn send_batch(&self, batch: Vec<CallerReset>, failures: &LogThrottle) {
         let missing = self.broadcast_resets(&batch).await;
         if !missing.is_empty()
-            && let Some(times) = failures.take_count(self.limiter().clock().now())
+            && let Some(times) = failures.take_count(self.limiter.clock().now())
         {
             let regions = missing.join(", ");
             warn!(
@@ -81,13 +94,16 @@ impl Fleet {
 
     /// Returns the regions that did not confirm. There is no later retry, since it would erase newer usage.
     async fn broadcast_resets(&self, batch: &[CallerReset]) -> Vec<String> {
-        let query = RegionQuery::Resets(batch.to_vec());
-        self.gather::<()>(&self.other_regions(), &query, RESPONSE_TIMEOUT).await.missing_regions()
+        let query = ResetsQuery(batch.to_vec());
+        self.peers
+            .gather(&self.peers.other_regions(), &query, RESPONSE_TIMEOUT)
+            .await
+            .missing_regions()
     }
 
     /// Applies another region's resets. One that fails does not stop the others.
     pub(crate) async fn apply_resets(&self, resets: &[CallerReset]) -> Result<(), RegionError> {
-        let apply = |reset: &CallerReset| self.limiter().reset_locally(*reset, false);
+        let apply = |reset: &CallerReset| self.limiter.reset_locally(*reset, false);
         let calls: Vec<_> = resets.iter().take(MAX_BATCH).map(apply).collect();
         let results: Vec<_> = stream::iter(calls).buffer_unordered(MAX_CALLS).collect().await;
         results.into_iter().try_for_each(|result| result.map_err(RegionError::Reset))

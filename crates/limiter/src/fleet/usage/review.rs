@@ -19,10 +19,14 @@ use tidegate_store::{
 use tidegate_system::clock;
 use tokio::time;
 
-use super::choice::listed;
+use super::{
+    choice::listed,
+    queries::{caller::Callers, top::MAX_TOP},
+};
 use crate::{
     callers::{Crossing, Profile, Score, name_key, names_of, reached},
-    fleet::{Fleet, MAX_TOP},
+    peers::Peers,
+    service::Limiter,
 };
 
 /// Shorter windows would end before a scan completes.
@@ -66,14 +70,21 @@ impl CallerTerms {
     }
 }
 
-impl Fleet {
+/// Scans this region's store.
+pub(crate) struct Review {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) callers: Arc<Callers>,
+}
+
+impl Review {
     /// Never returns.
     pub(crate) async fn keep_reviewing(&self) {
-        let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(MIN_PAUSE));
+        let (clock, mut ticks) = (self.limiter.clock(), clock::ticks(MIN_PAUSE));
         // Start at a random slice, since a node may not live long enough to finish a scan.
         for round in usize::from(rand::random::<u8>())..usize::MAX {
             ticks.tick().await;
-            let policies = self.limiter().policies();
+            let policies = self.limiter.policies();
             let slice = CallerSlice::new(round);
             let mut took = Duration::ZERO;
             for (policy, limit) in self.limits_to_review(&policies, slice).await {
@@ -83,7 +94,7 @@ impl Fleet {
                 took += clock::duration(clock.now().since(began)).min(MAX_READING);
             }
             if !took.is_zero() {
-                let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
+                let nodes = 1 + self.peers.peers_in(self.peers.own_region()).len() as u32;
                 time::sleep(took * PAUSE_FACTOR * nodes).await;
             }
         }
@@ -103,7 +114,7 @@ impl Fleet {
 
         let groups = limits.iter().flat_map(|(policy, _)| policy.groups()).collect();
         if limits.len() > 1
-            && let Ok(used) = self.limiter().store().catalog().find_groups(slice, &groups).await
+            && let Ok(used) = self.limiter.store().catalog().find_groups(slice, &groups).await
         {
             limits.retain(|(policy, _)| !policy.groups().is_disjoint(&used));
         }
@@ -131,8 +142,8 @@ impl Fleet {
         limit: &Limit,
         range: SliceRange,
     ) -> Result<usize, StoreError> {
-        let catalog = self.limiter().store().catalog();
-        let now = self.limiter().cluster_time();
+        let catalog = self.limiter.store().catalog();
+        let now = self.limiter.cluster_time();
         let names = catalog.find_annotations(names_of(&policy.id), range, b"").await?;
         let terms: HashMap<_, _> = names
             .into_iter()
@@ -155,7 +166,7 @@ impl Fleet {
 
         // A second counter replaces the record while it counts the caller. What 0.5 left in one adds to the record.
         let has_legacy =
-            limit.can_exceed_quota() && !self.limiter().engine().legacy_usage().is_empty();
+            limit.can_exceed_quota() && !self.limiter.engine().legacy_usage().is_empty();
         if has_legacy || terms.values().any(counts_apart) {
             for (stored, second) in
                 catalog.readable_records(limit.id.unlimited(), range).await?.readable
@@ -196,7 +207,7 @@ impl Fleet {
         callers: impl Iterator<Item = (Caller, CallerTerms, Record)>,
         now: ClusterTime,
     ) -> Vec<Crossing> {
-        let scores = &self.limiter().callers().scores;
+        let scores = &self.limiter.callers().scores;
         let mut policies_by_quota = HashMap::new();
         let mut crossings = Vec::new();
 
@@ -237,9 +248,9 @@ impl Fleet {
         limit: &Limit,
         crossings: &[Crossing],
     ) -> Result<(), StoreError> {
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let highest = |crossing: &Crossing| {
-            crossing.thresholds(self.limiter().hash_key()).last().map(|(_, id)| id)
+            crossing.thresholds(self.limiter.hash_key()).last().map(|(_, id)| id)
         };
         let were_raised =
             catalog.were_raised(&crossings.iter().filter_map(highest).collect::<Vec<_>>()).await?;
@@ -255,10 +266,11 @@ impl Fleet {
     async fn confirm(&self, policy: &Policy, limit: &Limit, crossings: &[&Crossing]) {
         let callers: Vec<_> = crossings.iter().map(|crossing| crossing.caller).collect();
         let callers = self
-            .callers(&self.regions(), policy, &[limit], &callers, None)
+            .callers
+            .read(&self.peers.regions(), policy, &[limit], &callers, None)
             .await
             .unwrap_or_default();
-        let now = self.limiter().cluster_time();
+        let now = self.limiter.cluster_time();
         for (caller, crossing) in callers.into_iter().zip(crossings) {
             let Some(usage) = caller.limits.first() else { continue };
             let window = crossing.window();
@@ -269,12 +281,12 @@ impl Fleet {
             if !is_running || !caller.missing_regions.is_empty() {
                 continue;
             }
-            let own = usage.regions.get(self.own_region()).and_then(|part| part.used);
+            let own = usage.regions.get(self.peers.own_region()).and_then(|part| part.used);
             let used = if limit.scope == Scope::Region { own.unwrap_or(0) } else { usage.used };
             let policy = Arc::new(policy.only(limit, usage.quota));
             let crossing =
                 Crossing { policy, used, window_total: used, labels: caller.labels, ..**crossing };
-            self.limiter().callers().thresholds.push(crossing);
+            self.limiter.callers().thresholds.push(crossing);
         }
     }
 }

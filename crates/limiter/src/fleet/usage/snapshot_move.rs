@@ -3,7 +3,7 @@
 //! Every write is a merge, or fills a key that Redis lacks. So checks continue meanwhile, and a move that was interrupted
 //! starts again from the beginning. Idempotency keys and open reservations stay behind.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tidegate_core::{
     ids::{CallerHasher, Secret, StoreEpoch},
@@ -21,13 +21,15 @@ use tracing::info;
 use crate::{
     background::write_failures::WriteFailures,
     callers::{MAX_UPDATES, Origin, UtcTime, names_of, store_histories},
-    fleet::{
-        Fleet,
-        peers::{
-            error::RegionError,
-            override_set::{Entry, Page},
-        },
+    control::LimiterControl,
+    fleet::nodes::{
+        admission::Admissions,
+        override_set::{Entry, Page},
+        overrides::Overrides,
     },
+    journal::JournalWriter,
+    peers::RegionError,
+    service::Limiter,
 };
 
 /// The pause after a failure, unless Redis is unreachable. Then only the connection is polled.
@@ -46,7 +48,16 @@ struct MoveProgress {
     slices: usize,
 }
 
-impl Fleet {
+/// Moves a snapshot, with the lists that other jobs keep in it.
+pub(crate) struct SnapshotMove {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) journal: Arc<JournalWriter>,
+    pub(crate) overrides: Overrides,
+    pub(crate) admissions: Arc<Admissions>,
+}
+
+impl SnapshotMove {
     /// Returns once Redis has all of the snapshot, or at once if there is none.
     pub(crate) async fn move_snapshot(&self) {
         let moving = self.control.progress.moving_snapshot.lock().clone();
@@ -54,11 +65,11 @@ impl Fleet {
         let records = snapshot.store.records();
         info!(records, "moving the memory store's snapshot into Redis");
 
-        let store = self.limiter().store();
+        let store = self.limiter.store();
         let failures = WriteFailures::default();
         let mut progress = MoveProgress::default();
         while let Err(error) = Box::pin(self.continue_move(&snapshot.store, &mut progress)).await {
-            failures.report(self.limiter(), "move its snapshot into Redis", &error);
+            failures.report(&self.limiter, "move its snapshot into Redis", &error);
             if store.is_reachable() {
                 time::sleep(RETRY_INTERVAL).await;
             }
@@ -80,7 +91,7 @@ impl Fleet {
         let catalog = Catalog::Memory(source);
         self.move_overrides(catalog).await?;
 
-        let store = self.limiter().store();
+        let store = self.limiter.store();
         loop {
             // A new epoch may lack what has moved so far.
             store.refresh_epochs().await?;
@@ -100,13 +111,13 @@ impl Fleet {
 
         self.move_events(catalog).await?;
         // Redis may have had these lists before the move reached them.
-        self.adopt_admissions(catalog).await?;
-        self.adopt_incidents(catalog).await
+        self.admissions.adopt_admissions(catalog).await?;
+        self.journal.adopt_incidents(catalog).await
     }
 
     /// The overrides take effect on this node even if Redis fails.
     async fn move_overrides(&self, source: Catalog<'_>) -> Result<(), StoreError> {
-        let now = UtcTime::from(self.limiter().cluster_time());
+        let now = UtcTime::from(self.limiter.cluster_time());
         let mut entries = Vec::new();
         for index in 0..OVERRIDE_PAGES {
             let (digest, bytes) = source.override_page(index).await?;
@@ -115,7 +126,7 @@ impl Fleet {
             entries
                 .extend(page.live(now).map(|(id, live)| (id, Entry::Live(Box::new(live.clone())))));
         }
-        self.accept_overrides(&entries).await
+        self.overrides.accept(&entries).await
     }
 
     /// Merges labels. Any other annotation that Redis already has stays as it is.
@@ -124,7 +135,7 @@ impl Fleet {
         source: &MemoryStore,
         slice: CallerSlice,
     ) -> Result<(), StoreError> {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let catalog = limiter.store().catalog();
         let policies = limiter.policies();
         let label_ids: BTreeSet<_> = policies.with_domains().map(|it| names_of(&it.id)).collect();
@@ -151,7 +162,7 @@ impl Fleet {
         source: &MemoryStore,
         slice: CallerSlice,
     ) -> Result<(), StoreError> {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let policies = limiter.policies();
 
         // A slice is within one shard, as a command of merges must be.
@@ -184,7 +195,7 @@ impl Fleet {
         }
 
         for chunk in events.chunks(EVENTS_PER_CALL) {
-            self.limiter().store().catalog().raise_events(chunk).await?;
+            self.limiter.store().catalog().raise_events(chunk).await?;
         }
         Ok(())
     }

@@ -24,10 +24,8 @@ use tracing::warn;
 use crate::{
     background::write_failures::WriteFailures,
     callers::{Crossing, Profile, name_key, reached},
-    fleet::{
-        Fleet,
-        peers::messages::{RegionQuery, UsageQuery},
-    },
+    peers::{Peers, Query},
+    service::Limiter,
 };
 
 /// The maximum number of crossings in a query, and of events in a store call.
@@ -97,6 +95,17 @@ impl Outages {
     }
 }
 
+/// Identifies a caller's usage of one limit in one window.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct UsageQuery {
+    pub(crate) limit: u64,
+    /// As in the record's key.
+    pub(crate) caller: [u8; 16],
+    pub(crate) window_id: u64,
+    /// Excludes credits.
+    pub(crate) quota: u64,
+}
+
 impl UsageQuery {
     fn new(crossing: &Crossing) -> Self {
         Self {
@@ -108,10 +117,25 @@ impl UsageQuery {
     }
 }
 
-impl Fleet {
+/// A region's usage and open reservations, for callers that have crossed a threshold.
+#[derive(Encode, Decode)]
+pub(crate) struct SettledUsageQuery(pub(crate) Vec<UsageQuery>);
+
+impl Query for SettledUsageQuery {
+    const NAME: &str = "settled_usage";
+    type Response = Vec<Option<RegionUsage>>;
+}
+
+/// Confirms crossings, and queues their events.
+pub(crate) struct ThresholdEvents {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+}
+
+impl ThresholdEvents {
     /// Turns crossings into events until `stop`, and then drains the queue for up to a second.
     pub(crate) async fn raise_events(&self, stop: &CancellationToken) {
-        let thresholds = &self.limiter().callers().thresholds;
+        let thresholds = &self.limiter.callers().thresholds;
         let failures = WriteFailures::default();
         let outages = Outages::default();
 
@@ -153,12 +177,12 @@ impl Fleet {
 
     /// Drops crossings whose events have fired. Most have, because every node sees a caller above a threshold.
     async fn skip_raised(&self, mut batch: Vec<Crossing>) -> Vec<Crossing> {
-        let secret = self.limiter().hash_key();
+        let secret = self.limiter.hash_key();
         let thresholds = batch.iter().flat_map(|crossing| crossing.thresholds(secret));
         let ids: Vec<_> = thresholds.map(|(_, id)| id).collect();
 
         // This only saves work: the store also deduplicates when it queues an event.
-        if let Ok(marks) = self.limiter().store().catalog().were_raised(&ids).await {
+        if let Ok(marks) = self.limiter.store().catalog().were_raised(&ids).await {
             let mut marks = marks.into_iter();
             batch.retain(|crossing| {
                 marks.by_ref().take(crossing.level()).filter(|is_raised| !is_raised).count() > 0
@@ -174,7 +198,7 @@ impl Fleet {
         failures: &WriteFailures,
         outages: &Outages,
     ) -> bool {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let thresholds = &limiter.callers().thresholds;
         batch.retain(|crossing| limiter.policies().limit(crossing.limit().id).is_some());
 
@@ -219,8 +243,8 @@ impl Fleet {
         local: &[Option<LimitVerdict>],
         outages: &Outages,
     ) {
-        let now = self.limiter().clock().now();
-        let horizon = self.limiter().cluster_time() + OUTAGE_GRACE;
+        let now = self.limiter.clock().now();
+        let horizon = self.limiter.cluster_time() + OUTAGE_GRACE;
 
         for (region, responses) in remote {
             let is_overdue = outages.record(*region, responses.values().any(Option::is_none), now);
@@ -247,17 +271,17 @@ impl Fleet {
     }
 
     async fn peek_one(&self, query: &UsageQuery) -> Option<LimitVerdict> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let (policy, limit) = policies.limit(LimitId(query.limit))?;
         let matched = MatchedLimit {
             policy: Arc::new(policy.only(limit, Some(query.quota))),
             caller: Caller::from_bytes(query.caller),
             cost: 1,
         };
-        self.limiter().peek(&[matched]).await.ok()?.pop()
+        self.limiter.peek(&[matched]).await.ok()?.pop()
     }
 
-    /// Responds to [`RegionQuery::SettledUsage`].
+    /// Responds to [`SettledUsageQuery`].
     pub(crate) async fn region_usage(&self, queries: &[UsageQuery]) -> Vec<Option<RegionUsage>> {
         let verdicts = self.peek_usage(queries).await.into_iter().zip(queries);
         verdicts
@@ -271,7 +295,7 @@ impl Fleet {
         queries: &[UsageQuery],
         local: &[Option<LimitVerdict>],
     ) -> Vec<RemoteUsage> {
-        let requests = self.regions().into_iter().map(|name| async move {
+        let requests = self.peers.regions().into_iter().map(|name| async move {
             // Entries name the local region `LOCAL`, so it never matches here.
             let region = RegionNumber::of(&RegionName::new(&name).ok()?);
             let has_usage = |index: &usize| {
@@ -283,10 +307,8 @@ impl Fleet {
                 return None;
             }
 
-            let query =
-                RegionQuery::SettledUsage(indices.iter().map(|i| queries[*i].clone()).collect());
-            let responses =
-                self.gather::<Vec<Option<RegionUsage>>>(&[name], &query, REGION_TIMEOUT).await;
+            let query = SettledUsageQuery(indices.iter().map(|i| queries[*i].clone()).collect());
+            let responses = self.peers.gather(&[name], &query, REGION_TIMEOUT).await;
             let mut usage = responses.responded.into_iter().flat_map(|(_, usage)| usage);
             Some((region, indices.into_iter().map(|i| (i, usage.next().flatten())).collect()))
         });
@@ -295,9 +317,9 @@ impl Fleet {
 
     /// Queues an event for every threshold reached. The store ignores those that it has queued before.
     async fn queue_events(&self, crossings: &mut [Crossing]) -> Result<(), StoreError> {
-        let catalog = self.limiter().store().catalog();
-        let thresholds = &self.limiter().callers().thresholds;
-        let now = self.limiter().cluster_time();
+        let catalog = self.limiter.store().catalog();
+        let thresholds = &self.limiter.callers().thresholds;
+        let now = self.limiter.cluster_time();
 
         let mut events = Vec::new();
         for crossing in &mut *crossings {
@@ -310,7 +332,7 @@ impl Fleet {
             }
             let window = crossing.window();
             let remember = window.kept_until(window.end(crossing.window_id)).since(now);
-            for threshold in crossing.thresholds(self.limiter().hash_key()) {
+            for threshold in crossing.thresholds(self.limiter.hash_key()) {
                 let bytes = crossing.event(threshold, now).write();
                 events.push(NewEvent { id: threshold.1, remember, bytes });
             }

@@ -1,18 +1,17 @@
 //! Sends refunds and resets to the siblings that have admitted usage without the store.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, stream, stream::FuturesUnordered};
 use tidegate_cluster::transport::RequestError;
-use tidegate_core::engine::{TakenRefund, UnappliedRefund};
+use tidegate_core::engine::{CallerReset, TakenRefund, UnappliedRefund};
 use tokio::time::timeout;
 
 use crate::{
-    fleet::{
-        Fleet,
-        peers::{error::RegionError, messages::RegionQuery, routing::read},
-    },
-    service::SiblingCall,
+    hints::HeldHints,
+    peers::{Peers, Query, RegionError},
+    service::{Limiter, SiblingCall},
 };
 
 /// Maximum calls in flight, and waiting. Further refunds and resets stay on their node.
@@ -22,12 +21,52 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longer, since a refund may be lost without this response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Fleet {
+/// How much of a refund a node's unstored usage covers.
+#[derive(Encode, Decode)]
+pub(crate) struct CoveredUnitsQuery(pub(crate) UnappliedRefund);
+
+impl Query for CoveredUnitsQuery {
+    const NAME: &str = "covered_units";
+    type Response = u64;
+}
+
+/// A refund for a node to take over.
+#[derive(Encode, Decode)]
+pub(crate) struct TakeRefundQuery(pub(crate) UnappliedRefund);
+
+impl Query for TakeRefundQuery {
+    const NAME: &str = "take_refund";
+    type Response = TakenRefund;
+}
+
+/// A reset of a node's unstored usage.
+#[derive(Encode, Decode)]
+pub(crate) struct CancelUnstoredQuery(pub(crate) CallerReset);
+
+impl Query for CancelUnstoredQuery {
+    const NAME: &str = "cancel_unstored";
+    type Response = ();
+}
+
+/// Refunds and resets the usage that siblings have yet to store.
+pub(crate) struct UnstoredUsage {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) hints: Arc<HeldHints>,
+}
+
+impl UnstoredUsage {
     /// Never returns.
     pub(crate) async fn call_siblings(&self) {
-        let mut receiver = self.limiter().open_sibling_calls(MAX_CALLS);
+        let mut receiver = self.limiter.open_sibling_calls(MAX_CALLS);
         let calls = stream::poll_fn(|context| receiver.poll_recv(context));
         calls.for_each_concurrent(MAX_CALLS, |call| self.run_sibling_call(call)).await;
+    }
+
+    /// Takes over a sibling's refund, unless this node has already handed off the charge.
+    pub(crate) fn accept_refund(&self, refund: &UnappliedRefund) -> TakenRefund {
+        let held = self.hints.lock();
+        if held.is_stopping { TakenRefund::new() } else { self.limiter.take_refund(refund) }
     }
 
     async fn run_sibling_call(&self, call: SiblingCall) {
@@ -38,7 +77,7 @@ impl Fleet {
                 }
             }
             SiblingCall::Reset { reset, response } => {
-                self.ask_siblings::<()>(&RegionQuery::CancelUnstored(reset), QUERY_TIMEOUT).await;
+                self.peers.ask_siblings(&CancelUnstoredQuery(reset), QUERY_TIMEOUT).await;
                 let _ = response.send(());
             }
         }
@@ -51,12 +90,14 @@ impl Fleet {
         refund: UnappliedRefund,
         covered_here: u64,
     ) -> Option<TakenRefund> {
-        let region = self.own_region();
-        let siblings = self.peers_in(region);
-        let query = &RegionQuery::CoveredUnits(refund.clone());
+        let region = self.peers.own_region();
+        let siblings = self.peers.peers_in(region);
+        let query = &CoveredUnitsQuery(refund.clone());
         let ask = |peer| async move {
-            let bytes = timeout(QUERY_TIMEOUT, self.send(peer, region, query)).await.ok()?.ok()?;
-            Some((read::<u64>(&bytes).ok()?, peer))
+            Some((
+                timeout(QUERY_TIMEOUT, self.peers.send(peer, region, query)).await.ok()?.ok()?,
+                peer,
+            ))
         };
         let mut responses: FuturesUnordered<_> = siblings.iter().map(ask).collect();
 
@@ -70,13 +111,13 @@ impl Fleet {
         }
         let Some(holder) = holder else { return Some(TakenRefund::new()) };
 
-        let query = RegionQuery::TakeRefund(refund);
-        match timeout(FORWARD_TIMEOUT, self.send(holder, region, &query)).await.ok()? {
+        let query = TakeRefundQuery(refund);
+        match timeout(FORWARD_TIMEOUT, self.peers.send(holder, region, &query)).await.ok()? {
             // It was never sent, so this node can still queue it.
             Err(RegionError::Request(RequestError::Disconnected | RequestError::Open(_))) => {
                 Some(TakenRefund::new())
             }
-            response => read(&response.ok()?).ok(),
+            response => response.ok(),
         }
     }
 }

@@ -118,7 +118,7 @@ pub(super) fn routes<S>(fleet: Fleet) -> Router<S> {
     responses((status = 200, description = "The regions.", body = RegionsReport)),
 )]
 async fn regions(State(fleet): State<Fleet>) -> Result<Response, HttpProblem> {
-    to_response(fleet.change_regions(None).await)
+    to_response(fleet.region_changes.change(None).await)
 }
 
 /// Advance a change of regions by one step.
@@ -139,7 +139,7 @@ async fn change_regions(
 ) -> Result<Response, HttpProblem> {
     let detail = json!(change).to_string();
     let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("change_regions") };
-    to_response(actor.track(&[event], fleet.change_regions(Some(&change))).await)
+    to_response(actor.track(&[event], fleet.region_changes.change(Some(&change))).await)
 }
 
 /// Accept a large change to the customer directory.
@@ -154,7 +154,7 @@ async fn accept_customers(
     Extension(actor): Extension<Actor>,
 ) -> Response {
     actor.record(&AuditEvent::new("accept_customers"));
-    response::json(StatusCode::OK, &fleet.accept_held_customers().await)
+    response::json(StatusCode::OK, &fleet.held_customers.accept().await)
 }
 
 /// Free a policy's memory.
@@ -178,7 +178,7 @@ async fn free(
 ) -> Result<Response, HttpProblem> {
     let detail = force.then_some("force");
     let event = AuditEvent { policy: Some(&policy), detail, ..AuditEvent::new("free_memory") };
-    to_response(actor.track(&[event], fleet.free_policy(&policy, force)).await)
+    to_response(actor.track(&[event], fleet.free_memory.free_policy(&policy, force)).await)
 }
 
 fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {
@@ -234,7 +234,7 @@ async fn top(
         ));
     }
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
-    to_response(fleet.top(choice, by, count).await)
+    to_response(fleet.rankings.top(choice, by, count).await)
 }
 
 /// Find callers by name.
@@ -252,7 +252,7 @@ async fn search(
     }
     // A search matches parts of labels, so the key alone finds it with any scheme.
     let key = Some(split_credential(&name).1).filter(|key| !key.is_empty());
-    to_response(fleet.search(key.unwrap_or(&name)).await)
+    to_response(fleet.search.similar(key.unwrap_or(&name)).await)
 }
 
 /// Read one caller's usage across all regions.
@@ -266,7 +266,7 @@ async fn caller(
     Path((policy, id)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
     let id = id.parse::<CallerId>().map_err(|error| HttpProblem::field("id", error.to_string()))?;
-    to_response(fleet.caller(&policy, id).await)
+    to_response(fleet.callers.caller(&policy, id).await)
 }
 
 /// Read the health of every region and node.
@@ -275,11 +275,11 @@ async fn caller(
     responses((status = 200, description = "The status, healthy or not, within 2 s.", body = FleetStatus)),
 )]
 async fn fleet_status(State(fleet): State<Fleet>) -> Response {
-    response::json(StatusCode::OK, &fleet.fleet_status().await)
+    response::json(StatusCode::OK, &fleet.health.status().await)
 }
 
 async fn traffic(State(fleet): State<Fleet>) -> Response {
-    response::json(StatusCode::OK, &fleet.traffic().await)
+    response::json(StatusCode::OK, &fleet.traffic.sample().await)
 }
 
 /// Export every caller's usage.
@@ -307,7 +307,7 @@ async fn export(
     let ExportQuery { policy, limit, window, by, allow_missing, allow_evictions } = read(query)?;
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
     let options = ExportOptions { window, by, allow_missing, allow_evictions };
-    let export = fleet.export(choice, options).await.map_err(|error| problem(&error))?;
+    let export = fleet.exports.start(choice, options).await.map_err(|error| problem(&error))?;
     actor.record(&AuditEvent {
         policy: Some(export.policy_name()),
         limit: Some(export.limit_name()),

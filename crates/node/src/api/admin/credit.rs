@@ -138,9 +138,11 @@ pub(super) async fn credit(
     let key = idempotency_key.as_deref();
     let pending = async {
         match region.as_deref().filter(|region| *region != fleet.own_region()) {
-            Some(region) => {
-                fleet.credit_in(region, caller, limit, amount, key).await.map_err(remote_problem)
-            }
+            Some(region) => fleet
+                .credits
+                .grant_in(region, caller, limit, amount, key)
+                .await
+                .map_err(remote_problem),
             None => fleet.limiter().credit(caller, limit, amount, key).await.map_err(to_problem),
         }
     };
@@ -180,7 +182,7 @@ async fn require_known(
     }
 
     if caller.require_date(limit).is_ok() {
-        let usage = fleet.usage_of(caller).await.map_err(|error| problem(&error))?;
+        let usage = fleet.lookup.usage_of(caller).await.map_err(|error| problem(&error))?;
         if usage.limits.iter().any(|entry| *entry.limit == *limit.name && entry.used > 0) {
             return Ok(());
         }

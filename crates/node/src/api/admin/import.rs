@@ -57,7 +57,7 @@ pub(super) async fn import(
 
     let choice = LimitChoice { policy: request.policy.as_deref(), limit: request.limit.as_deref() };
     let options = ImportOptions { dry_run: request.dry_run, force: request.force };
-    let plan = fleet.plan_import(choice, &request.rows, options).await;
+    let plan = fleet.imports.plan(choice, &request.rows, options).await;
     let plan = plan.map_err(|error| problem(&error))?;
 
     let mut events = Vec::new();
@@ -72,7 +72,7 @@ pub(super) async fn import(
             });
         }
     }
-    actor.track(&events, fleet.apply_import(&plan)).await.map_err(|error| problem(&error))?;
+    actor.track(&events, fleet.imports.apply(&plan)).await.map_err(|error| problem(&error))?;
 
     Ok(response::json(StatusCode::OK, &ImportResult { rows: &plan.rows }))
 }

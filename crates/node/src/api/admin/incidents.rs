@@ -40,7 +40,7 @@ pub(super) fn routes() -> Router<Fleet> {
     ),
 )]
 pub(super) async fn list_incidents(State(fleet): State<Fleet>) -> Result<Response, HttpProblem> {
-    to_response(fleet.incidents().await)
+    to_response(fleet.incidents.list().await)
 }
 
 /// Accept incidents.
@@ -72,5 +72,5 @@ pub(super) async fn accept_incidents(
     let ids: Vec<_> = ids.iter().map(|id| id.to_ascii_lowercase()).collect();
     let detail = ids.join(" ");
     let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("accept_incidents") };
-    to_response(actor.track(&[event], fleet.accept_incidents(&ids)).await)
+    to_response(actor.track(&[event], fleet.incidents.accept(&ids)).await)
 }

@@ -66,12 +66,12 @@ pub(super) fn routes() -> Router<Fleet> {
 )]
 pub(super) async fn list_overrides(State(fleet): State<Fleet>) -> Result<Response, HttpProblem> {
     // During an outage, the loaded overrides are the ones in force. But an empty list must not pass for a backup.
-    if fleet.refresh_overrides().await.is_err() && !fleet.has_loaded_overrides() {
+    if fleet.overrides.refresh().await.is_err() && !fleet.overrides.is_loaded() {
         let detail = "this node has not loaded the overrides from its store yet: use another node";
         return Err(HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
     }
-    fleet.require_all_overrides().map_err(to_problem)?;
-    Ok(response::json(StatusCode::OK, &fleet.overrides().await))
+    fleet.overrides.require_all().map_err(to_problem)?;
+    Ok(response::json(StatusCode::OK, &fleet.overrides.list().await))
 }
 
 /// Block a caller, or set its tier or quotas, in all regions.
@@ -93,8 +93,8 @@ pub(super) async fn set_overrides(
     Extension(actor): Extension<Actor>,
     JsonBody(request): JsonBody<OverrideRequest>,
 ) -> Result<Response, HttpProblem> {
-    fleet.refresh_overrides().await.map_err(to_problem)?;
-    let overrides = fleet.prepare_overrides(request).map_err(to_problem)?;
+    fleet.overrides.refresh().await.map_err(to_problem)?;
+    let overrides = fleet.overrides.prepare(request).map_err(to_problem)?;
     apply(&fleet, &actor, OverrideWrite::Set, overrides).await
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn remove_overrides(
     Extension(actor): Extension<Actor>,
     JsonBody(request): JsonBody<OverrideRemoval>,
 ) -> Result<Response, HttpProblem> {
-    fleet.refresh_overrides().await.map_err(to_problem)?;
+    fleet.overrides.refresh().await.map_err(to_problem)?;
     let overrides = match request {
         OverrideRemoval {
             id: Some(id),
@@ -124,7 +124,7 @@ pub(super) async fn remove_overrides(
             block: false,
             tier: false,
             quota: false,
-        } => fleet.select_overrides(|entry| entry.id() == id),
+        } => fleet.overrides.select(|entry| entry.id() == id),
         OverrideRemoval {
             id: None,
             attribute: Some(attribute),
@@ -134,7 +134,7 @@ pub(super) async fn remove_overrides(
             tier,
             quota,
         } => {
-            let mut found = fleet.overrides_of(&attribute, &value, policy.as_deref());
+            let mut found = fleet.overrides.of_value(&attribute, &value, policy.as_deref());
             if block || tier || quota {
                 let meant = [("block", block), ("tier", tier), ("quota", quota)];
                 found.retain(|entry| meant.contains(&(kind_of(entry), true)));
@@ -148,7 +148,7 @@ pub(super) async fn remove_overrides(
         }
     };
     if overrides.is_empty() {
-        fleet.require_all_overrides().map_err(to_problem)?;
+        fleet.overrides.require_all().map_err(to_problem)?;
         let detail = "no run-time override matches: see `tidegate override list`";
         return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
     }
@@ -197,7 +197,7 @@ pub(super) async fn restore_overrides(
     Extension(actor): Extension<Actor>,
     JsonBody(backup): JsonBody<OverrideList, MAX_RESTORE_BYTES>,
 ) -> Result<Response, HttpProblem> {
-    fleet.refresh_overrides().await.map_err(to_problem)?;
+    fleet.overrides.refresh().await.map_err(to_problem)?;
     let overrides = backup.overrides.into_iter().map(|listed| listed.entry).collect();
     apply(&fleet, &actor, OverrideWrite::Restore, overrides).await
 }
@@ -220,7 +220,7 @@ async fn apply(
         let policy = entry.policy.as_deref();
         events.push(AuditEvent { policy, detail: Some(detail), ..AuditEvent::new(action) });
     }
-    let change = actor.track(&events, fleet.write_overrides(write, overrides.clone())).await;
+    let change = actor.track(&events, fleet.overrides.write(write, overrides.clone())).await;
     Ok(response::json(StatusCode::OK, &change.map_err(to_problem)?))
 }
 

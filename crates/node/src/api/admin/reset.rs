@@ -176,6 +176,6 @@ async fn apply(
 }
 
 async fn current_usage(fleet: Option<&Fleet>, (caller, limit): &Target<'_>) -> Option<u64> {
-    let usage = fleet?.usage_of(caller).await.ok()?;
+    let usage = fleet?.lookup.usage_of(caller).await.ok()?;
     usage.limits.iter().find(|entry| *entry.limit == *limit.name).map(|entry| entry.used)
 }

@@ -119,7 +119,7 @@ async fn has_namesake(fleet: Option<&Fleet>, customer: &str) -> bool {
         labels.get(CUSTOMER).is_none_or(|own| own != customer)
             && identifying(labels).any(|(_, value)| value == customer)
     };
-    let found = fleet.search_exact(customer).await;
+    let found = fleet.search.exact(customer).await;
     found.is_ok_and(|found| found.callers.iter().any(|caller| is_namesake(&caller.labels)))
 }
 
@@ -221,7 +221,7 @@ impl<'a> Resolver<'a> {
         let resolve = |candidate| ResolvedCaller::from_request(candidate, attributes, &self.secret);
         let mut callers: Vec<_> = candidates.iter().map(resolve).collect();
         if let Some(fleet) = self.fleet {
-            join_all(callers.iter_mut().map(|caller| fleet.complete_caller(caller))).await;
+            join_all(callers.iter_mut().map(|caller| fleet.lookup.complete_caller(caller))).await;
         }
         Ok(callers)
     }
@@ -304,7 +304,7 @@ impl<'a> Resolver<'a> {
         let Some(fleet) = self.fleet.filter(|_| (1..=MAX_LABEL_BYTES).contains(&name.len())) else {
             return Ok(Matches::default());
         };
-        let mut found = fleet.search_exact(name).await.map_err(|error| problem(&error))?;
+        let mut found = fleet.search.exact(name).await.map_err(|error| problem(&error))?;
         let policy =
             self.policy.map(|given| self.policies.named(given).map_or(given, |known| &known.name));
         found.callers.retain(|caller| {
@@ -333,7 +333,7 @@ impl<'a> Resolver<'a> {
         let Some((fleet, policy)) = self.fleet.zip(self.policies.named(policy)) else {
             return Ok(None);
         };
-        fleet.stored_caller(policy, id.0).await.map_err(|error| problem(&error))
+        fleet.lookup.stored_caller(policy, id.0).await.map_err(|error| problem(&error))
     }
 
     /// Accepts matches only if they are one caller, possibly under several policies with the same key.

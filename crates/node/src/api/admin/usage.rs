@@ -127,7 +127,7 @@ async fn by_attributes(
 
         callers.push(ResolvedCaller::from_request(&candidate, attributes, &resolver.secret));
     }
-    join_all(callers.iter_mut().map(|caller| fleet.complete_caller(caller))).await;
+    join_all(callers.iter_mut().map(|caller| fleet.lookup.complete_caller(caller))).await;
 
     let named = resolver.stored(Selector::Attributes(attributes)).await?;
     callers.extend(named.callers);
@@ -184,7 +184,7 @@ async fn respond(
             verdict.limit().id.is_ad_hoc() || verdict.policy.name != caller.policy.name
         })
     });
-    let reads: Vec<_> = unread.iter().map(|caller| fleet.local_verdicts(caller)).collect();
+    let reads: Vec<_> = unread.iter().map(|caller| fleet.lookup.local_verdicts(caller)).collect();
     let readings = try_join_all(reads).await.unwrap_or_else(|error| {
         report.warnings.push(format!("bans are not shown: the store {}", error.kind.summary()));
         Vec::new()
@@ -252,7 +252,7 @@ async fn by_profile(
             callers.push(ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret));
         }
     }
-    join_all(callers[stored..].iter_mut().map(|caller| fleet.complete_caller(caller))).await;
+    join_all(callers[stored..].iter_mut().map(|caller| fleet.lookup.complete_caller(caller))).await;
 
     let mut report = UsageResponse { directory: row.shown(), ..UsageResponse::default() };
     report.warnings.extend(found.incomplete);
@@ -277,8 +277,8 @@ impl UsageResponse<'_> {
         {
             self.warn_about_assumptions(caller);
             reads.push(async {
-                let mut usage = fleet.usage_of(caller).await?;
-                fleet.add_days(caller, &mut usage).await;
+                let mut usage = fleet.lookup.usage_of(caller).await?;
+                fleet.lookup.add_days(caller, &mut usage).await;
                 Ok(usage)
             });
         }

@@ -17,14 +17,15 @@ use tidegate_core::{
 };
 use tidegate_store::catalog::MAX_RANKED;
 
-use super::round::{ROUND_TIMEOUT, find_limit};
+use super::{
+    denials::{DenialHistory, Denials},
+    round::{ROUND_TIMEOUT, find_limit},
+};
 use crate::{
     callers::{CallerId, DayUsage, Period, Profile, ProfileHistory, RankBy, name_key},
-    fleet::{
-        DenialHistory, Fleet, LimitChoice, QueryError,
-        peers::{error::RegionError, messages::RegionQuery},
-        usage::choice::listed,
-    },
+    fleet::{LimitChoice, QueryError, usage::choice::listed},
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// Maximum number of callers per query.
@@ -134,14 +135,33 @@ fn with_current_values(
     labels
 }
 
-impl Fleet {
+/// The usage of these callers under limits of one policy.
+#[derive(Encode, Decode)]
+pub(crate) struct CallersQuery {
+    pub(crate) limits: Vec<u64>,
+    pub(crate) callers: Vec<[u8; 16]>,
+}
+
+impl Query for CallersQuery {
+    const NAME: &str = "callers";
+    type Response = Vec<CallerReading>;
+}
+
+/// Reads callers' usage in all regions.
+pub struct Callers {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) denials: Denials,
+}
+
+impl Callers {
     /// Returns a caller's usage of each limit in a policy.
     ///
     /// # Errors
     ///
     /// Fails if the policy does not exist or has no `labels`, or if no region responds.
     pub async fn caller(&self, policy: &str, id: CallerId) -> Result<CallerUse, QueryError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let name = LimitChoice { policy: Some(policy), limit: None }.policy_name(&policies)?;
         let policy = listed(&policies).find(|policy| *policy.name == *name).expect("it was found");
         self.caller_of(policy, id.0, None).await
@@ -155,17 +175,17 @@ impl Fleet {
         local: Option<&CallerReading>,
     ) -> Result<CallerUse, QueryError> {
         let limits: Vec<_> = policy.limits.iter().collect();
-        let regions = self.regions();
+        let regions = self.peers.regions();
         let ids = [id];
         let (callers, denials) = tokio::join!(
-            self.callers(&regions, policy, &limits, &ids, local),
-            self.denial_history(policy, id),
+            self.read(&regions, policy, &limits, &ids, local),
+            self.denials.denial_history(policy, id),
         );
         Ok(CallerUse { denials, ..callers?.swap_remove(0) })
     }
 
     /// Queries `regions` and merges each caller's usage.
-    pub(crate) async fn callers(
+    pub(crate) async fn read(
         &self,
         regions: &[String],
         policy: &Policy,
@@ -173,15 +193,12 @@ impl Fleet {
         callers: &[Caller],
         local: Option<&CallerReading>,
     ) -> Result<Vec<CallerUse>, QueryError> {
-        let policies = self.limiter().policies();
-        let query = RegionQuery::Callers {
+        let policies = self.limiter.policies();
+        let query = CallersQuery {
             limits: limits.iter().map(|limit| limit.id.0).collect(),
             callers: callers.iter().map(|caller| caller.to_bytes()).collect(),
         };
-        let responses = self
-            .gather::<Vec<CallerReading>>(regions, &query, ROUND_TIMEOUT)
-            .await
-            .unless_empty()?;
+        let responses = self.peers.gather(regions, &query, ROUND_TIMEOUT).await.unless_empty()?;
         let merge = |(index, caller): (usize, &Caller)| {
             let readings = responses.responded.iter();
             let mut readings: Vec<_> =
@@ -190,8 +207,8 @@ impl Fleet {
             readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
             let profile = readings.last().and_then(|&(_, newest)| newest.profile.as_ref());
             let stored = profile.cloned().unwrap_or_default();
-            let terms = stored.with_terms(self.limiter().directory(), policy, &[]);
-            readings.extend(local.map(|reading| (self.own_region(), reading)));
+            let terms = stored.with_terms(self.limiter.directory(), policy, &[]);
+            readings.extend(local.map(|reading| (self.peers.own_region(), reading)));
             let of_limit = |(index, limit): (usize, &&Limit)| {
                 let own = readings
                     .iter()
@@ -230,7 +247,7 @@ impl Fleet {
         limits: &[u64],
         callers: &[[u8; 16]],
     ) -> Result<Vec<CallerReading>, RegionError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let limits = limits.iter().take(tidegate_core::policy::MAX_LIMITS);
         let limits: Vec<_> =
             limits.map(|id| find_limit(&policies, *id)).collect::<Result<_, _>>()?;
@@ -256,10 +273,10 @@ impl Fleet {
         policy: &Policy,
         limit: &Limit,
     ) -> Result<(HashMap<Caller, u64>, u64), RegionError> {
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let mut sums = HashMap::new();
         let mut unlisted = 0;
-        for ranking in RankBy::Denied.rankings(policy, limit, self.limiter().cluster_time()) {
+        for ranking in RankBy::Denied.rankings(policy, limit, self.limiter.cluster_time()) {
             let scores = catalog.ranking(&ranking.name, MAX_RANKED).await?;
             unlisted += scores.get(MAX_RANKED - 1).map_or(0, |(_, lowest)| *lowest);
             scores
@@ -277,7 +294,7 @@ impl Fleet {
     ) -> Result<Vec<Result<CallerReading, RegionError>>, RegionError> {
         let policy_id = limits.first().map_or("", |(policy, _)| &policy.id);
         let keys: Vec<_> = callers.iter().map(|caller| name_key(policy_id, *caller)).collect();
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let read = async |key, note: Option<Vec<u8>>| {
             let history = ProfileHistory::from_store(catalog, key, &note.unwrap_or_default())?;
             self.read_stored_caller(limits, key.caller, history).await
@@ -303,11 +320,11 @@ impl Fleet {
         caller: Caller,
         history: ProfileHistory,
     ) -> Result<CallerReading, RegionError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let profile = history.latest();
         let mut terms = profile.clone().unwrap_or_default();
         for (policy, limit) in limits {
-            let current = terms.with_terms(self.limiter().directory(), policy, &[]);
+            let current = terms.with_terms(self.limiter.directory(), policy, &[]);
             let (quota, _) = terms.quota_in_force(&policies, limit, &current);
             terms.set_terms(limit, quota, terms.anchor(limit));
         }
@@ -332,7 +349,7 @@ impl Fleet {
             caller: limit.key(caller, anchor(limit)).caller,
             cost: 1,
         });
-        let verdicts = self.limiter().peek(&matched.collect::<Vec<_>>()).await?;
+        let verdicts = self.limiter.peek(&matched.collect::<Vec<_>>()).await?;
         let limits = limits.iter().zip(verdicts).map(|((_, limit), verdict)| LimitReading {
             capacity: quota(limit).map(|_| verdict.limit().capacity()),
             used: verdict.used,

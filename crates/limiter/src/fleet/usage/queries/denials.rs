@@ -14,10 +14,8 @@ use tidegate_store::catalog::MAX_RANKED;
 use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
     callers::{RankBy, denials},
-    fleet::{
-        Fleet,
-        peers::{error::RegionError, messages::RegionQuery},
-    },
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// A caller's denials under one policy in the last 24 to 26 hours.
@@ -46,16 +44,34 @@ pub struct DenialCount {
     pub count: u64,
 }
 
-impl Fleet {
+/// A caller's denial history under limits of one policy.
+#[derive(Encode, Decode)]
+pub(crate) struct DenialsQuery {
+    pub(crate) limits: Vec<u64>,
+    pub(crate) caller: [u8; 16],
+}
+
+impl Query for DenialsQuery {
+    const NAME: &str = "denials";
+    type Response = DenialHistory;
+}
+
+/// Reads callers' denial histories.
+pub(crate) struct Denials {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+}
+
+impl Denials {
     /// Returns a caller's denials in all regions. The history is empty if the policy has no `labels`.
-    pub async fn denial_history(&self, policy: &Policy, caller: Caller) -> DenialHistory {
+    pub(crate) async fn denial_history(&self, policy: &Policy, caller: Caller) -> DenialHistory {
         if policy.labels.is_empty() {
             return DenialHistory::default();
         }
         let bans = policy.bans().into_iter().flat_map(|bans| &bans.limits);
         let limits = policy.limits.iter().chain(bans).map(|limit| limit.id.0).collect();
-        let query = RegionQuery::Denials { limits, caller: caller.to_bytes() };
-        let responses = self.gather::<DenialHistory>(&self.regions(), &query, ROUND_TIMEOUT).await;
+        let query = DenialsQuery { limits, caller: caller.to_bytes() };
+        let responses = self.peers.gather(&self.peers.regions(), &query, ROUND_TIMEOUT).await;
 
         let mut incomplete = !responses.missing.is_empty();
         let mut entries = Vec::new();
@@ -74,14 +90,14 @@ impl Fleet {
         caller: [u8; 16],
     ) -> Result<DenialHistory, RegionError> {
         let caller = Caller::from_bytes(caller);
-        let policies = self.limiter().policies();
-        let catalog = self.limiter().store().catalog();
-        let lost_at = self.limiter().callers().rankings_lost_at.load(Relaxed);
+        let policies = self.limiter.policies();
+        let catalog = self.limiter.store().catalog();
+        let lost_at = self.limiter.callers().rankings_lost_at.load(Relaxed);
         let mut history = DenialHistory::default();
         // Each limit may have a ban.
         for id in limits.iter().take(2 * MAX_LIMITS) {
             let (policy, limit) = find_limit(&policies, *id)?;
-            let periods = RankBy::Denied.rankings(policy, limit, self.limiter().cluster_time());
+            let periods = RankBy::Denied.rankings(policy, limit, self.limiter.cluster_time());
             let names: Vec<_> = periods.iter().map(|one| denials::partition(caller, one)).collect();
             let reads: Vec<_> =
                 names.iter().map(|name| catalog.ranking(name, MAX_RANKED)).collect();
@@ -95,7 +111,7 @@ impl Fleet {
                         at_ms: start.0 / 1_000,
                         limit: limit.name.to_string(),
                         reason: reason.to_owned(),
-                        region: self.own_region().to_owned(),
+                        region: self.peers.own_region().to_owned(),
                         count,
                     })
                 }));

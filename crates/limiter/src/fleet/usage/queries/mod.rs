@@ -3,7 +3,7 @@
 pub(crate) mod caller;
 pub(crate) mod denials;
 pub(crate) mod export;
-mod resolve;
+pub(crate) mod resolve;
 pub(crate) mod round;
 pub(crate) mod search;
 #[cfg(test)]

@@ -15,13 +15,25 @@ use tidegate_core::{
 };
 use tidegate_store::StoreError;
 
-use super::{caller::CallerReading, round::ROUND_TIMEOUT};
+use super::{
+    caller::{CallerUse, Callers, CallersQuery},
+    round::ROUND_TIMEOUT,
+};
 use crate::{
     callers::{Period, Profile, ResolvedCaller},
-    fleet::{CallerUse, Fleet, QueryError, peers::messages::RegionQuery},
+    fleet::QueryError,
+    peers::Peers,
+    service::Limiter,
 };
 
-impl Fleet {
+/// Looks up the callers that operators name.
+pub struct CallerLookup {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) callers: Arc<Callers>,
+}
+
+impl CallerLookup {
     /// Resolves a caller from its latest profile in any region. Returns `None` if it has no stored profile.
     ///
     /// # Errors
@@ -60,12 +72,11 @@ impl Fleet {
     async fn look_up(&self, caller: &mut ResolvedCaller<'_>) -> Result<(), QueryError> {
         let policy = caller.policy;
         let limits = policy.limits.iter().take(1).map(|limit| limit.id.0).collect();
-        let query = RegionQuery::Callers { limits, callers: vec![caller.id.to_bytes()] };
-        let responses =
-            self.gather::<Vec<CallerReading>>(&self.regions(), &query, ROUND_TIMEOUT).await;
+        let query = CallersQuery { limits, callers: vec![caller.id.to_bytes()] };
+        let responses = self.peers.gather(&self.peers.regions(), &query, ROUND_TIMEOUT).await;
         let readings = responses.responded.iter().flat_map(|(_, readings)| readings);
 
-        let now = self.limiter().cluster_time();
+        let now = self.limiter.cluster_time();
         let if_running = |&Period { limit: id, anchor, window_id }: &Period| {
             let limit = policy.limits.iter().find(|limit| limit.id == id)?;
             (limit.window.at_anchor(anchor).id_at(now) == window_id).then_some((id, anchor?))
@@ -76,7 +87,7 @@ impl Fleet {
         let profiles = readings.filter_map(|reading| reading.profile.as_ref());
         match profiles.max_by_key(|profile| profile.version) {
             Some(newest) => {
-                let limiter = self.limiter();
+                let limiter = &self.limiter;
                 caller.complete(newest.clone(), &running, &limiter.policies(), limiter.directory());
             }
             None if responses.missing.is_empty() => {}
@@ -111,14 +122,14 @@ impl Fleet {
         if limits.is_empty() {
             return Ok(Vec::new());
         }
-        let verdicts = self.limiter().peek(&limits).await?;
+        let verdicts = self.limiter.peek(&limits).await?;
 
         // A ban is stored as a separate limit, whose usage is positive while the ban is active.
         let mut bans = Vec::new();
         if let Some(ban_policy) = policy.bans() {
             let buckets: Vec<_> =
                 ban_policy.limits.iter().map(|ban| matched(ban, ban.quota)).collect();
-            bans = self.limiter().peek(&buckets).await?;
+            bans = self.limiter.peek(&buckets).await?;
         }
         let with_ban = |mut verdict: LimitVerdict| {
             let ban =
@@ -169,8 +180,8 @@ impl Fleet {
                 caller: limit.key(caller.id, window.and_then(|(window, _)| window.anchor())).caller,
                 cost: 1,
             };
-            if let Ok([verdict]) = self.limiter().peek(&[matched]).await.as_deref() {
-                entry.days = self.limiter().read_days(verdict).await.ok().flatten();
+            if let Ok([verdict]) = self.limiter.peek(&[matched]).await.as_deref() {
+                entry.days = self.limiter.read_days(verdict).await.ok().flatten();
             }
         }
     }
@@ -179,27 +190,31 @@ impl Fleet {
         &self,
         caller: &ResolvedCaller<'_>,
     ) -> Result<CallerUse, QueryError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let policy = caller.policy;
         let stored = caller.stored.clone().unwrap_or_default();
 
         // Regions only know the stored profile, so a different quota or window must be read here.
-        let terms = stored.with_terms(self.limiter().directory(), policy, &[]);
+        let terms = stored.with_terms(self.limiter.directory(), policy, &[]);
         let has_other_terms = policy.limits.iter().any(|limit| {
             caller.quota(limit) != stored.quota_in_force(&policies, limit, &terms).0
                 || caller.anchor(limit) != stored.anchor(limit)
         });
         let local = if has_other_terms {
             let limits: Vec<_> = policy.limits.iter().map(|limit| (policy, limit)).collect();
-            let reading = self.read_caller(&limits, caller.id, Some(caller.profile.clone())).await;
+            let reading =
+                self.callers.read_caller(&limits, caller.id, Some(caller.profile.clone())).await;
             Some(reading.map_err(|reason| {
-                QueryError::MissingRegions(vec![(self.own_region().to_owned(), reason.to_string())])
+                QueryError::MissingRegions(vec![(
+                    self.peers.own_region().to_owned(),
+                    reason.to_string(),
+                )])
             })?)
         } else {
             None
         };
 
-        let mut usage = self.caller_of(policy, caller.id, local.as_ref()).await?;
+        let mut usage = self.callers.caller_of(policy, caller.id, local.as_ref()).await?;
         usage.labels.get_or_insert_with(|| caller.labels.clone());
         for (entry, limit) in usage.limits.iter_mut().zip(&policy.limits) {
             entry.quota_source = stored.quota_in_force(&policies, limit, &caller.attributes).1;

@@ -7,7 +7,7 @@ use tidegate_core::{
     policy::{Limit, Policy, PolicySet},
 };
 
-use crate::fleet::peers::error::RegionError;
+use crate::peers::RegionError;
 
 /// Timeout for one round of region queries. Listing top callers takes two rounds.
 pub(crate) const ROUND_TIMEOUT: Duration = Duration::from_millis(950);

@@ -1,7 +1,7 @@
 //! Searches callers by label. Unless the label is the key, each region does a full scan, so that checks don't have to
 //! maintain an index.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use serde::Serialize;
@@ -10,17 +10,15 @@ use tidegate_core::{
     policy::{MAX_LABEL_BYTES, Policy},
 };
 use tidegate_store::catalog::{CallerSlice, SliceWalk};
-use tokio::time::Instant;
+use tokio::{sync::Mutex, time::Instant};
 use unicode_normalization::{UnicodeNormalization as _, char::canonical_combining_class};
 
 use crate::{
     callers::{CallerId, Profile, name_key, names_of},
     codec,
-    fleet::{
-        Fleet, QueryError,
-        peers::{error::RegionError, messages::RegionQuery},
-        usage::choice::listed,
-    },
+    fleet::{QueryError, usage::choice::listed},
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// Maximum number of results.
@@ -62,13 +60,33 @@ pub(crate) struct NameMatches {
     more: bool,
 }
 
-impl Fleet {
+/// The callers with a label that is or resembles `name`.
+#[derive(Encode, Decode)]
+pub(crate) struct SearchQuery {
+    pub(crate) name: String,
+    pub(crate) is_exact: bool,
+}
+
+impl Query for SearchQuery {
+    const NAME: &str = "search";
+    type Response = NameMatches;
+}
+
+/// Finds callers by their labels.
+pub struct Search {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    /// Shared by exports and searches, which take turns to limit the load on the store.
+    pub(crate) reading: Arc<Mutex<()>>,
+}
+
+impl Search {
     /// Finds callers with a label that contains `name`, ignoring case and accents. Exact matches come first.
     ///
     /// # Errors
     ///
     /// Fails if no region responds.
-    pub async fn search(&self, name: &str) -> Result<SearchResult, QueryError> {
+    pub async fn similar(&self, name: &str) -> Result<SearchResult, QueryError> {
         self.search_for(name, false).await
     }
 
@@ -77,17 +95,18 @@ impl Fleet {
     /// # Errors
     ///
     /// If no region responds.
-    pub async fn search_exact(&self, name: &str) -> Result<SearchResult, QueryError> {
+    pub async fn exact(&self, name: &str) -> Result<SearchResult, QueryError> {
         self.search_for(name, true).await
     }
 
     async fn search_for(&self, name: &str, is_exact: bool) -> Result<SearchResult, QueryError> {
-        let query = RegionQuery::Search { name: name.to_owned(), is_exact };
+        let query = SearchQuery { name: name.to_owned(), is_exact };
         let responses = self
-            .gather::<NameMatches>(&self.regions(), &query, SEARCH_TIMEOUT + SEARCH_TIMEOUT / 2)
+            .peers
+            .gather(&self.peers.regions(), &query, SEARCH_TIMEOUT + SEARCH_TIMEOUT / 2)
             .await
             .unless_empty()?;
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let all = responses.responded.iter().map(|(_, one)| one);
         let mut found: Vec<_> = all.clone().flat_map(|matches| &matches.found).collect();
         found.sort_by_key(|(policy, id, profile)| (policy, id, std::cmp::Reverse(profile.version)));
@@ -120,7 +139,7 @@ impl Fleet {
         is_exact: bool,
     ) -> Result<NameMatches, RegionError> {
         let until = Instant::now() + SEARCH_TIMEOUT;
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let mut policies: Vec<_> = listed(&policies).map(|policy| &**policy).collect();
         // Including the length prefix from the profile encoding restricts a scan to whole values.
         let whole = codec::encode(&name.to_ascii_lowercase());
@@ -163,13 +182,13 @@ impl Fleet {
         policies: &[&Policy],
         name: &str,
     ) -> Result<Vec<NameMatch>, RegionError> {
-        let secret = self.limiter().hash_key();
+        let secret = self.limiter.hash_key();
         let key_of = |policy: &&Policy| {
             let attributes = naming_key(policy, name).map(|attribute| (attribute, name));
             name_key(&policy.id, policy.caller(&secret, attributes.as_slice()))
         };
         let keys: Vec<_> = policies.iter().map(key_of).collect();
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let annotations = catalog.annotations(&keys).await?;
 
         let found =
@@ -195,7 +214,7 @@ impl Fleet {
                 *walk = walk.on_to(slice);
                 while let Some(range) = walk.range() {
                     let _guard = self.reading.lock().await;
-                    let catalog = self.limiter().store().catalog();
+                    let catalog = self.limiter.store().catalog();
                     let annotations = catalog.find_annotations(names_of(&policy.id), range, text);
                     let annotations = annotations.await?;
                     walk.advance(annotations.len());

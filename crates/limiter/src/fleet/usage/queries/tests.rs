@@ -40,7 +40,7 @@ async fn check(limiter: &Limiter, customer: &str, tier: &str, cost: u64) -> Deci
 async fn top(tasks: &LimiterTasks, limit: &str, by: RankBy, first: &str) -> TopCallers {
     let choice = LimitChoice { policy: None, limit: Some(limit) };
     for _ in 0..3_000 {
-        let top = tasks.fleet().top(choice, by, 3).await.unwrap();
+        let top = tasks.fleet().rankings.top(choice, by, 3).await.unwrap();
         let labels = top.callers.first().and_then(|caller| caller.labels.as_ref());
         if labels.is_some_and(|labels| labels["customer"] == first) {
             return top;
@@ -94,10 +94,10 @@ async fn unlimited_caller_is_counted_but_shows_no_limit() {
 
     let fleet = tasks.fleet();
     let choice = |limit| LimitChoice { policy: None, limit: Some(limit) };
-    let mut export = fleet.export(choice("quota"), ExportOptions::default()).await.unwrap();
+    let mut export = fleet.exports.start(choice("quota"), ExportOptions::default()).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, (1 << 39) + 20);
     assert_eq!(export.next_rows().await, Ok(None));
-    let concurrency = fleet.export(choice("parallel"), ExportOptions::default()).await;
+    let concurrency = fleet.exports.start(choice("parallel"), ExportOptions::default()).await;
     assert!(matches!(concurrency, Err(QueryError::Unsupported(_))));
 }
 
@@ -109,7 +109,7 @@ async fn exports_the_billing_period_of_an_unlabeled_caller() {
     let attributes = [("api_key", "k"), ("date", "2026-01-31")];
     assert!(limiter.check(CheckRequest::new(&attributes, 7)).await.unwrap().allowed);
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.fleet().export(choice, ExportOptions::default()).await.unwrap();
+    let mut export = tasks.fleet().exports.start(choice, ExportOptions::default()).await.unwrap();
     let row = &export.next_rows().await.unwrap().unwrap()[0];
     // A short month ends on its last day.
     assert!(row.used == 7 && row.window_id % 100 >= 28, "{row:?}");
@@ -127,7 +127,7 @@ async fn report_that_omits_a_label_stores_the_others() {
     limiter.report(ReportRequest::new(&attributes, 7)).await.unwrap();
 
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.fleet().export(choice, ExportOptions::default()).await.unwrap();
+    let mut export = tasks.fleet().exports.start(choice, ExportOptions::default()).await.unwrap();
     let row = &export.next_rows().await.unwrap().unwrap()[0];
     assert_eq!(row.labels.as_ref().unwrap()["customer"], "acme");
 }
@@ -145,7 +145,7 @@ async fn an_export_does_not_bill_expired_reservations() {
     }
     tokio::time::sleep(2 * ttl).await;
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.fleet().export(choice, ExportOptions::default()).await.unwrap();
+    let mut export = tasks.fleet().exports.start(choice, ExportOptions::default()).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, 3);
 }
 
@@ -190,7 +190,7 @@ async fn denial_history_keeps_each_reason() {
     check(&limiter, "acme", "large", 20_000).await;
 
     for _ in 0..3_000 {
-        let history = tasks.fleet().caller("plan", id).await.unwrap().denials;
+        let history = tasks.fleet().callers.caller("plan", id).await.unwrap().denials;
         let counts = ["blocked", "cost_exceeds_limit"].map(|reason| {
             let entries = history.entries.iter().filter(|entry| entry.reason == reason);
             entries.map(|entry| entry.count).sum::<u64>()
@@ -217,7 +217,7 @@ async fn scan_raises_missed_events() {
     tasks.control().change_policies(|_| PolicySet::parse(POLICIES).unwrap());
     let policy = &limiter.policies().policies[0];
     for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-        tasks.fleet().review(policy, &policy.limits[0], slice).await.unwrap();
+        tasks.fleet().review.review(policy, &policy.limits[0], slice).await.unwrap();
     }
     limiter.events_queued().await;
     let (events, _) = limiter.store().catalog().lease_events(9, Default::default()).await.unwrap();

@@ -3,7 +3,7 @@
 //!
 //! Scores of callers that no region nominated are bounded as in the threshold algorithm (Fagin, Lotem and Naor, 2001).
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::atomic::Ordering::Relaxed};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, sync::atomic::Ordering::Relaxed};
 
 use bincode::{Decode, Encode};
 use hashbrown::HashMap;
@@ -11,13 +11,15 @@ use serde::Serialize;
 use tidegate_core::{ids::Caller, policy::Scope};
 use tidegate_store::catalog::{MAX_RANKED, Scoring};
 
-use super::round::{ROUND_TIMEOUT, find_limit};
+use super::{
+    caller::{CallerLimit, Callers},
+    round::{ROUND_TIMEOUT, find_limit},
+};
 use crate::{
     callers::{CallerId, RankBy, Score},
-    fleet::{
-        CallerLimit, Fleet, LimitChoice, QueryError,
-        peers::{error::RegionError, messages::RegionQuery},
-    },
+    fleet::{LimitChoice, QueryError},
+    peers::{Peers, Query, RegionError},
+    service::Limiter,
 };
 
 /// Maximum number of top callers returned.
@@ -70,7 +72,27 @@ pub(crate) struct Candidates {
     unlisted: u64,
 }
 
-impl Fleet {
+/// The callers that may be among the first `count` of a limit.
+#[derive(Encode, Decode)]
+pub(crate) struct CandidatesQuery {
+    pub(crate) limit: u64,
+    pub(crate) by: RankBy,
+    pub(crate) count: u32,
+}
+
+impl Query for CandidatesQuery {
+    const NAME: &str = "candidates";
+    type Response = Candidates;
+}
+
+/// Merges the regions' rankings.
+pub struct Rankings {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    pub(crate) callers: Arc<Callers>,
+}
+
+impl Rankings {
     /// Returns a limit's top `count` callers across all regions, up to [`MAX_TOP`]. Completes within two seconds.
     ///
     /// # Errors
@@ -82,7 +104,7 @@ impl Fleet {
         by: RankBy,
         count: usize,
     ) -> Result<TopCallers, QueryError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let count = count.min(MAX_TOP);
         let (policy, mut limit) = choice.resolve(&policies)?;
         // A ban is stored as a separate limit, whose usage is positive while the ban is active.
@@ -95,15 +117,10 @@ impl Fleet {
                 .find(|ban| ban.name == *name)
                 .ok_or_else(|| QueryError::Unsupported(format!("limit \"{name}\" has no `ban`")))?;
         }
-        let query = RegionQuery::Candidates {
-            limit: limit.id.0,
-            by,
-            count: (count + EXTRA_CANDIDATES) as u32,
-        };
-        let first = self
-            .gather::<Candidates>(&self.regions(), &query, ROUND_TIMEOUT)
-            .await
-            .unless_empty()?;
+        let query =
+            CandidatesQuery { limit: limit.id.0, by, count: (count + EXTRA_CANDIDATES) as u32 };
+        let first =
+            self.peers.gather(&self.peers.regions(), &query, ROUND_TIMEOUT).await.unless_empty()?;
         let adds_up = by == RankBy::Denied || by == RankBy::Used && limit.scope == Scope::Region;
         let mut scores = HashMap::new();
         let mut unlisted = 0_u64;
@@ -121,7 +138,8 @@ impl Fleet {
 
         let mut missing_regions = first.missing_regions();
         let mut callers = Vec::new();
-        for mut one in self.callers(&first.responding(), policy, &[limit], &best, None).await? {
+        for mut one in self.callers.read(&first.responding(), policy, &[limit], &best, None).await?
+        {
             missing_regions.append(&mut one.missing_regions);
             callers.extend(one.limits.pop().map(|usage| TopCaller {
                 id: one.id,
@@ -154,18 +172,18 @@ impl Fleet {
         by: RankBy,
         count: usize,
     ) -> Result<Candidates, RegionError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let count = count.clamp(1, MAX_TOP + EXTRA_CANDIDATES);
         let (policy, limit) = find_limit(&policies, limit)?;
-        let catalog = self.limiter().store().catalog();
-        let now = self.limiter().cluster_time();
+        let catalog = self.limiter.store().catalog();
+        let now = self.limiter.cluster_time();
         let rankings = by.rankings(policy, limit, now);
-        let lost_at = self.limiter().callers().rankings_lost_at.load(Relaxed);
+        let lost_at = self.limiter.callers().rankings_lost_at.load(Relaxed);
         // After a loss, any caller may be missing.
         let mut unlisted =
             if rankings.iter().any(|one| one.begins.0 < lost_at) { u64::MAX } else { 0 };
         if by == RankBy::Denied {
-            let (sums, forgotten) = self.local_denials(policy, limit).await?;
+            let (sums, forgotten) = self.callers.local_denials(policy, limit).await?;
             let unlisted = unlisted.max(forgotten);
             let mut scores: Vec<_> =
                 sums.into_iter().map(|(caller, score)| (caller.to_bytes(), score)).collect();
@@ -181,7 +199,7 @@ impl Fleet {
             let callers = ranked.iter().map(|(caller, _)| *caller);
             let callers: Vec<_> = callers.filter(|caller| !present.contains_key(caller)).collect();
             for (caller, reading) in
-                callers.iter().zip(self.read_callers(&[(policy, limit)], &callers).await?)
+                callers.iter().zip(self.callers.read_callers(&[(policy, limit)], &callers).await?)
             {
                 // An unreadable caller is left out, so the list is only an estimate.
                 let Ok(reading) = reading else {

@@ -4,11 +4,13 @@ use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use serde::Serialize;
-use tidegate_core::time::Micros;
+use tidegate_core::time::{Micros, MonoTime};
+use tokio::sync::Mutex;
 
 use super::round::ROUND_TIMEOUT;
 use crate::{
-    fleet::{Fleet, peers::messages::RegionQuery},
+    peers::{EveryNode, NodeResponses, Peers, Query},
+    service::Limiter,
     telemetry::{LimitTraffic, RequestCounts},
 };
 
@@ -65,35 +67,49 @@ pub struct PolicyTraffic {
     pub limits: Vec<LimitTraffic>,
 }
 
-impl Fleet {
+/// A node's request counts.
+#[derive(Encode, Decode)]
+pub(crate) struct TrafficQuery;
+
+impl Query for TrafficQuery {
+    const NAME: &str = "traffic";
+    type Response = NodeTraffic;
+}
+
+/// Collects all nodes' request counts.
+pub struct Traffic {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    /// The last sample, and when it was collected.
+    pub(crate) last: Mutex<Option<(MonoTime, Arc<ClusterTraffic>)>>,
+}
+
+impl Traffic {
     /// Returns request counts for all nodes, cached for up to 500 ms. Contains no caller data.
-    pub async fn traffic(&self) -> Arc<ClusterTraffic> {
-        let (mut last, clock) = (self.traffic.lock().await, self.limiter().clock());
+    pub async fn sample(&self) -> Arc<ClusterTraffic> {
+        let (mut last, clock) = (self.last.lock().await, self.limiter.clock());
         if let Some((_, traffic)) =
             last.as_ref().filter(|(at, _)| clock.now().since(*at) < CACHE_TTL)
         {
             return Arc::clone(traffic);
         }
-        let responses = self.gather(&self.regions(), &RegionQuery::Traffic, ROUND_TIMEOUT).await;
+        let query = EveryNode { query: TrafficQuery, within: SIBLING_TIMEOUT };
+        let responses = self.peers.gather(&self.peers.regions(), &query, ROUND_TIMEOUT).await;
         let missing_regions = responses.missing_regions();
-        let regions = responses.responded.into_iter().map(|(_, traffic)| traffic).collect();
+        let of_region = |(region, nodes): (String, NodeResponses<NodeTraffic>)| {
+            let mut nodes: Vec<_> = nodes.successes().collect();
+            nodes.sort_by(|one, other| one.node.cmp(&other.node));
+            RegionTraffic { region, nodes }
+        };
+        let regions = responses.responded.into_iter().map(of_region).collect();
         Arc::clone(
             &last.insert((clock.now(), Arc::new(ClusterTraffic { regions, missing_regions }))).1,
         )
     }
 
-    /// The requests of this node and of its siblings.
-    pub(crate) async fn local_traffic(&self) -> RegionTraffic {
-        let mut nodes: Vec<NodeTraffic> =
-            self.ask_siblings(&RegionQuery::NodeTraffic, SIBLING_TIMEOUT).await;
-        nodes.push(self.node_traffic());
-        nodes.sort_by(|one, other| one.node.cmp(&other.node));
-        RegionTraffic { region: self.own_region().to_owned(), nodes }
-    }
-
     pub(crate) fn node_traffic(&self) -> NodeTraffic {
-        let limiter = self.limiter();
-        let active = self.limiter().policies();
+        let limiter = &self.limiter;
+        let active = self.limiter.policies();
         let metrics = limiter.metrics();
         let incarnation = limiter.engine().incarnation();
         let mut policies: Vec<_> =

@@ -37,15 +37,15 @@ pub(in crate::api::admin) async fn search(
 ) -> Response {
     attributes.extend(customers.find(&as_attributes(&attributes)).shown().unwrap_or_default());
     let mut overrides =
-        fleet.find_overrides(|name| attributes.get(name).or(value.as_ref()).map(String::as_str));
+        fleet.overrides.find(|name| attributes.get(name).or(value.as_ref()).map(String::as_str));
 
     // The value may be a key, and the overrides of its customer apply to it too.
     let row = customers.by().zip(value.as_deref()).and_then(|key| customers.find(&[key]).shown());
-    let of_row = fleet.find_overrides(|name| row.as_ref()?.get(name).map(String::as_str));
+    let of_row = fleet.overrides.find(|name| row.as_ref()?.get(name).map(String::as_str));
     overrides.retain(|entry| of_row.iter().all(|other| other.id != entry.id));
     overrides.extend(of_row);
 
-    let blocks = fleet.select_overrides(|entry| {
+    let blocks = fleet.overrides.select(|entry| {
         entry.effect == OverrideEffect::Block
             && value.is_none()
             && !attributes.contains_key(&entry.attribute)

@@ -52,7 +52,7 @@ impl ExportJob {
         &self,
         responses: &[(String, SliceResponse)],
     ) -> Vec<(String, String)> {
-        if !self.fleet.control.present_regions().is_empty() {
+        if self.limiter.engine().weights().regions().present_names().next().is_some() {
             return Vec::new();
         }
         let names = self.region_names();
@@ -121,7 +121,7 @@ impl ExportJob {
         };
         let policy_id: Arc<str> = (*self.policy.id).into();
         let limit_id: Arc<str> = self.limit.stable_id().into();
-        let fingerprint = id_fingerprint(&self.fleet.limiter().hash_key(), &self.policy);
+        let fingerprint = id_fingerprint(&self.limiter.hash_key(), &self.policy);
         let count_id = BilledCount::new(&self.policy, &self.limit).name();
 
         let mut records = self.merge(responses);

@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use bincode::Decode;
 use tidegate_core::{
     finality::{AffectedPeriod, Cause, Finality, GRACE, Journal, LimitTraits, Process, Span},
     ids::Caller,
@@ -20,20 +19,25 @@ use tidegate_core::{
     time::{CalendarUnit, ClusterTime, Window, WindowId},
 };
 use tidegate_store::catalog::SliceRange;
-use tokio::{sync::OwnedSemaphorePermit, task, time};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task, time,
+};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::region::{SliceResponse, StoreHistory};
-use crate::fleet::{
-    Fleet, IncidentState, LimitChoice, QueryError,
-    peers::{
-        messages::{Barrier, ExportWindow, RegionQuery, SliceQuery},
-        routing::RegionResponses,
+use self::region::{ExportWindow, SliceQuery, SliceResponse, StoreHistory, StoreHistoryQuery};
+use crate::{
+    fleet::{
+        LimitChoice, QueryError,
+        usage::{
+            barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
+            incidents::SealQuery,
+            orphans::{AlternativesQuery, OrphansQuery},
+        },
     },
-    usage::{
-        barrier::{self, BARRIER_TIMEOUT, NodeOutcome},
-        finality::{incidents, seal::SealedJournal},
-    },
+    journal::incidents::{self, IncidentState},
+    peers::{Peers, Query, RegionResponses},
+    service::Limiter,
 };
 
 pub use parts::SplitBy;
@@ -42,7 +46,7 @@ pub use row::{CallerQuota, ExportRow};
 
 mod merge;
 mod parts;
-mod region;
+pub(crate) mod region;
 mod row;
 
 /// Number of ranges fetched concurrently to hide latency.
@@ -81,7 +85,8 @@ struct RangeReading {
 /// Context shared by all ranges of an export.
 #[derive(Clone)]
 struct ExportJob {
-    fleet: Fleet,
+    limiter: Limiter,
+    peers: Peers,
     policy: Arc<Policy>,
     limit: Limit,
     window: ExportWindow,
@@ -149,35 +154,44 @@ pub(crate) fn unexportable_reason(
     })
 }
 
-impl Fleet {
+/// Starts exports.
+pub struct Exports {
+    pub(crate) limiter: Limiter,
+    pub(crate) peers: Peers,
+    /// One for each export that may run.
+    pub(crate) permits: Arc<Semaphore>,
+}
+
+impl Exports {
     /// Starts an export and reads its first range.
     ///
     /// # Errors
     ///
     /// Fails if `choice` is not an exportable limit of a policy with `labels`, two exports are already running on this
     /// node, a region is missing or has lost usage, or a connected node has unwritten usage.
-    pub async fn export(
+    pub async fn start(
         &self,
         choice: LimitChoice<'_>,
         options: ExportOptions,
     ) -> Result<Export, QueryError> {
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let (policy, limit) = choice.resolve(&policies)?;
         unexportable_reason(&policies, policy, limit)
             .or_else(|| options.by?.obstacle(policy, limit).map(Into::into))
             .map_or(Ok(()), |reason| Err(QueryError::Unsupported(reason)))?;
-        let permit = self.exports.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
-        let regions = self.regions();
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
+        let regions = self.peers.regions();
         let mut removed: Vec<_> =
-            self.limiter().engine().weights().regions().names().map(ToString::to_string).collect();
+            self.limiter.engine().weights().regions().names().map(ToString::to_string).collect();
         removed.retain(|region| !regions.contains(region));
         let mut job = ExportJob {
-            fleet: self.clone(),
+            limiter: self.limiter.clone(),
+            peers: self.peers.clone(),
             policy: Arc::clone(policy),
             limit: limit.clone(),
             window: options.window,
             split_by: options.by,
-            began: self.limiter().cluster_time(),
+            began: self.limiter.cluster_time(),
             regions,
             missing: Vec::new(),
             removed,
@@ -330,7 +344,7 @@ impl ExportJob {
             }
             _ => self.limit.window,
         };
-        window.id_at(self.fleet.limiter().cluster_time()) > self.id_in(window).next()
+        window.id_at(self.limiter.cluster_time()) > self.id_in(window).next()
     }
 
     /// The oldest window that is exported for any billing day.
@@ -389,16 +403,16 @@ impl ExportJob {
     }
 
     /// Queries the remaining regions, with retries.
-    async fn gather<T: Decode<()>>(
+    async fn ask<Q: Query>(
         &mut self,
-        query: &RegionQuery,
+        query: &Q,
         timeout: Duration,
-    ) -> Result<Vec<(String, T)>, QueryError> {
-        let mut responses = self.fleet.gather(&self.regions, query, timeout).await;
+    ) -> Result<Vec<(String, Q::Response)>, QueryError> {
+        let mut responses = self.peers.gather(&self.regions, query, timeout).await;
         for _ in 1..ATTEMPTS {
             if !responses.missing.is_empty() {
                 time::sleep(PAUSE).await;
-                let again = self.fleet.gather(&responses.missing_regions(), query, timeout).await;
+                let again = self.peers.gather(&responses.missing_regions(), query, timeout).await;
                 responses.responded.extend(again.responded);
                 responses.missing = again.missing;
             }
@@ -410,18 +424,19 @@ impl ExportJob {
     }
 
     async fn inspect_stores(&mut self) -> Result<BTreeMap<String, StoreHistory>, QueryError> {
-        Ok(self.gather(&RegionQuery::StoreHistory, BARRIER_TIMEOUT).await?.into_iter().collect())
+        Ok(self.ask(&StoreHistoryQuery, BARRIER_TIMEOUT).await?.into_iter().collect())
     }
 
     /// Runs the barrier on every connected node.
     async fn wait_for_nodes(&mut self) -> Result<Vec<NodeOutcome>, QueryError> {
-        let query = RegionQuery::RegionBarrier(Barrier {
+        let query = Barrier {
             limit: self.limit.id.0,
             window_ids: self.oldest_window().0..=self.id_in(self.limit.window).0,
             report_through: self.ended_through(),
-        });
-        let responses = self.gather::<Vec<NodeOutcome>>(&query, BARRIER_TIMEOUT).await?;
-        let outcomes: Vec<_> = responses.into_iter().flat_map(|(_, nodes)| nodes).collect();
+        }
+        .on_every_node();
+        let responses = self.ask(&query, BARRIER_TIMEOUT).await?;
+        let outcomes: Vec<_> = responses.into_iter().flat_map(|(_, nodes)| nodes.0).collect();
         if !self.allows_missing {
             barrier::require_all(&outcomes)?;
         }
@@ -435,8 +450,8 @@ impl ExportJob {
         let drained: Vec<Process> = drained.into_iter().map(|(process, _)| process).collect();
         let is_whole = skipped.is_empty() && self.missing.is_empty();
         let until = if is_whole { self.ended_through() } else { ClusterTime(0) };
-        let query = RegionQuery::Seal { until, drained: drained.clone() };
-        let regions = self.gather::<SealedJournal>(&query, BARRIER_TIMEOUT).await?;
+        let query = SealQuery { until, drained: drained.clone() };
+        let regions = self.ask(&query, BARRIER_TIMEOUT).await?;
 
         let complete_through =
             regions.iter().map(|(_, it)| it.complete_through).min().unwrap_or_default();
@@ -482,16 +497,15 @@ impl ExportJob {
     /// Records the billed counts that `policies` do not account for, unless they are only other nodes' extra limits.
     async fn find_other_counts(&mut self, policies: &PolicySet) -> Result<(), QueryError> {
         // A node with another version of the policies puts its share of the usage in another count.
-        let query = RegionQuery::RegionAlternatives(BilledCount::new(&self.policy, &self.limit));
-        let regions = self.gather::<BTreeSet<BilledCount>>(&query, SLICE_TIMEOUT).await?;
-        let alternatives = regions.into_iter().flat_map(|(_, counts)| counts);
+        let query = AlternativesQuery(BilledCount::new(&self.policy, &self.limit)).on_every_node();
+        let regions = self.ask(&query, SLICE_TIMEOUT).await?;
+        let alternatives = regions.into_iter().flat_map(|(_, nodes)| nodes.successes()).flatten();
         for count in alternatives.filter(|count| !policies.accounts_for(count)) {
             self.is_split = true;
             self.orphans.insert(count.name());
         }
 
-        let regions =
-            self.gather::<Option<Vec<BilledCount>>>(&RegionQuery::Orphans, SLICE_TIMEOUT).await?;
+        let regions = self.ask(&OrphansQuery, SLICE_TIMEOUT).await?;
         for (_, orphans) in regions {
             let Some(orphans) = orphans else {
                 self.orphans.insert("unknown".to_owned());
@@ -505,15 +519,15 @@ impl ExportJob {
     }
 
     async fn read(mut self, range: SliceRange) -> Result<RangeReading, QueryError> {
-        let query = RegionQuery::Slice(SliceQuery {
+        let query = SliceQuery {
             policy: self.policy.id.to_string(),
             limit: self.limit.id.0,
             window: self.window,
             began: self.began.0,
             parts: range.numbers(),
             dropped: self.dropped_callers(range).collect(),
-        });
-        let responded = self.gather::<SliceResponse>(&query, SLICE_TIMEOUT).await?;
+        };
+        let responded = self.ask(&query, SLICE_TIMEOUT).await?;
         // A record only keeps two windows, so continuing would silently omit the remaining callers.
         if self.has_expired() {
             return Err(QueryError::WindowExpired);

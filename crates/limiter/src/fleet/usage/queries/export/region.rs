@@ -1,26 +1,29 @@
 //! One region's part of an export: reading a slice of its store.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bincode::{Decode, Encode};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Deserialize;
 use tidegate_core::{
     billing::{Stream, StreamCounts},
     check::MatchedLimit,
     ids::{Caller, LimitId, RegionNumber},
     policy::{Limit, Policy},
     store::{MAX_ENDED_HOLDS, MAX_HOLDS, Record},
-    time::{ClusterTime, WindowId},
+    time::{ClusterTime, Window, WindowId},
 };
 use tidegate_store::catalog::SliceRange;
+use tokio::sync::Mutex;
 
 use crate::{
     callers::{ProfileHistory, name_key},
-    fleet::{
-        Fleet,
-        peers::{error::RegionError, messages::SliceQuery},
-        usage::queries::{caller::MAX_READS, round::find_limit},
+    fleet::usage::{
+        barrier::read_epochs,
+        queries::{caller::MAX_READS, round::find_limit},
     },
+    peers::{Query, RegionError},
+    service::Limiter,
 };
 
 /// Possible causes of missing records in a region's store.
@@ -86,10 +89,66 @@ impl SliceEntry {
     }
 }
 
-impl Fleet {
+/// Possible causes of missing records in a region's store.
+#[derive(Encode, Decode)]
+pub(crate) struct StoreHistoryQuery;
+
+impl Query for StoreHistoryQuery {
+    const NAME: &str = "store_history";
+    type Response = StoreHistory;
+}
+
+/// The counts and names in some parts of a slice.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct SliceQuery {
+    pub(crate) policy: String,
+    pub(crate) limit: u64,
+    pub(crate) window: ExportWindow,
+    /// When the export began, in microseconds of cluster time.
+    pub(crate) began: u64,
+    /// The numbers of a [`SliceRange`].
+    pub(crate) parts: Range<usize>,
+    /// The callers whose usage a node has dropped. They need their labels even if no store has a record.
+    pub(crate) dropped: Vec<Caller>,
+}
+
+impl Query for SliceQuery {
+    const NAME: &str = "slice";
+    type Response = SliceResponse;
+}
+
+/// The window to export. For a limit with `anchor`, this is relative to each billing day.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Encode, Decode)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum ExportWindow {
+    /// The current window.
+    #[default]
+    Current,
+    /// The previous window, available until the current one ends.
+    Previous,
+}
+
+impl ExportWindow {
+    /// The ID of the exported one among these windows, for an export that began at `began`.
+    pub(crate) fn id_in(self, window: Window, began: ClusterTime) -> WindowId {
+        let current = window.id_at(began);
+        if self == Self::Previous { current.previous() } else { current }
+    }
+}
+
+/// Reads this region's store for exports.
+pub(crate) struct ExportSource {
+    pub(crate) limiter: Limiter,
+    pub(crate) region: RegionNumber,
+    /// Shared by exports and searches, which take turns to limit the load on the store.
+    pub(crate) reading: Arc<Mutex<()>>,
+}
+
+impl ExportSource {
     pub(crate) async fn store_history(&self) -> Result<StoreHistory, RegionError> {
-        let epochs = self.read_epochs().await?;
-        let evictions = self.limiter().store().read_evictions().await?;
+        let epochs = read_epochs(&self.limiter).await?;
+        let evictions = self.limiter.store().read_evictions().await?;
         Ok(StoreHistory {
             version: (epochs, evictions.servers),
             evicted_at: evictions.last.0,
@@ -103,13 +162,13 @@ impl Fleet {
         query: &SliceQuery,
     ) -> Result<SliceResponse, RegionError> {
         // A region with different policies may have counted under a different limit ID.
-        let policies = self.limiter().policies();
+        let policies = self.limiter.policies();
         let limit = find_limit(&policies, query.limit)?;
         let _guard = self.reading.lock().await;
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let slice = SliceRange::new(query.parts.start, query.parts.len());
         let slice = slice.ok_or(RegionError::Undecodable)?;
-        let local = RegionNumber::of(&self.control.config().id.region);
+        let local = self.region;
 
         let mut entries = Vec::new();
         for (id, is_unlimited) in [(limit.1.id, false), (limit.1.id.unlimited(), true)] {
@@ -143,9 +202,9 @@ impl Fleet {
         id: LimitId,
         slice: SliceRange,
     ) -> Result<Vec<(Caller, Record)>, RegionError> {
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         let read = async || catalog.records(id, slice).await.map_err(RegionError::Store);
-        let now = self.limiter().cluster_time();
+        let now = self.limiter.cluster_time();
         let mut before = Vec::new();
         // Each transaction releases a limited number of holds. Rereading the slice costs far more, so double the
         // transactions each round.
@@ -165,7 +224,7 @@ impl Fleet {
             let policy = Arc::new(policy.derive(vec![counter]));
             let peek = async |caller| {
                 let matched = MatchedLimit { policy: Arc::clone(&policy), caller, cost: 1 };
-                self.limiter().peek(&[matched]).await.map(drop)
+                self.limiter.peek(&[matched]).await.map(drop)
             };
             for _ in 0..1 << round {
                 let peeks: Vec<_> = expired.iter().map(|(caller, _)| peek(*caller)).collect();

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
 use futures_util::{TryStreamExt as _, future::join_all, stream};
 use rand::seq::SliceRandom as _;
 use tidegate_core::{ids::Caller, store_guard::StoreFailure};
@@ -17,16 +18,12 @@ use tidegate_store::{
 };
 use tokio::time::{sleep, timeout};
 
+use super::Overrides;
 use crate::{
     background::write_failures::WriteFailures,
     codec,
-    fleet::{
-        Fleet,
-        peers::{
-            messages::RegionQuery,
-            override_set::{Entry, Page},
-        },
-    },
+    fleet::nodes::override_set::{Entry, Page},
+    peers::Query,
 };
 
 const START_INTERVAL: Duration = Duration::from_millis(10);
@@ -40,10 +37,28 @@ const MAX_STORE_CALLS: usize = 4;
 /// How often a page's compare-and-swap is tried.
 const MAX_ATTEMPTS: usize = 8;
 
-impl Fleet {
+/// A node's pages whose digests differ from these.
+#[derive(Encode, Decode)]
+pub(crate) struct OverridePagesQuery(pub(crate) Vec<u64>);
+
+impl Query for OverridePagesQuery {
+    const NAME: &str = "override_pages";
+    type Response = Vec<(usize, Page)>;
+}
+
+/// Changes to overrides, by ID.
+#[derive(Encode, Decode)]
+pub(crate) struct OverrideWritesQuery(pub(crate) Vec<(Caller, Entry)>);
+
+impl Query for OverrideWritesQuery {
+    const NAME: &str = "override_writes";
+    type Response = ();
+}
+
+impl Overrides {
     /// Polls the store. Never returns.
-    pub(crate) async fn watch_overrides(&self) {
-        let limiter = self.limiter();
+    pub(crate) async fn watch_store(&self) {
+        let limiter = &self.limiter;
         while !limiter.has_started() || !limiter.store().is_reachable() {
             sleep(START_INTERVAL).await;
         }
@@ -51,7 +66,7 @@ impl Fleet {
         let failures = WriteFailures::default();
         // Damage does not change a page's digest, so each round also reads one page in full.
         for audited in (0..OVERRIDE_PAGES).cycle() {
-            if let Err(error) = self.sync_overrides(&[audited]).await {
+            if let Err(error) = self.sync(&[audited]).await {
                 limiter.metrics().events.override_sync_failures.inc();
                 failures.report(limiter, "sync run-time overrides", &error);
             } else {
@@ -62,23 +77,19 @@ impl Fleet {
     }
 
     /// Polls its peers. Never returns.
-    pub(crate) async fn pull_overrides(&self) {
+    pub(crate) async fn pull(&self) {
         // Siblings normally sync through their store, but a node that cannot read all of it has to ask them.
         let own_region = || {
-            let is_synced =
-                self.has_loaded_overrides() && self.control.unreadable_overrides.lock().is_empty();
-            Vec::from_iter((!is_synced).then(|| self.own_region().to_owned()))
+            let is_synced = self.is_loaded() && self.control.unreadable_overrides.lock().is_empty();
+            Vec::from_iter((!is_synced).then(|| self.peers.own_region().to_owned()))
         };
-        tokio::join!(
-            self.pull_overrides_from(own_region),
-            self.pull_overrides_from(|| self.other_regions())
-        );
+        tokio::join!(self.pull_from(own_region), self.pull_from(|| self.peers.other_regions()));
     }
 
-    async fn pull_overrides_from(&self, regions: impl Fn() -> Vec<String> + Sync) {
+    async fn pull_from(&self, regions: impl Fn() -> Vec<String> + Sync) {
         // The store may have been wiped, so the first pull starts as soon as a peer connects.
         let connected = async {
-            while regions().iter().all(|region| self.peers_in(region).is_empty()) {
+            while regions().iter().all(|region| self.peers.peers_in(region).is_empty()) {
                 sleep(START_INTERVAL).await;
             }
         };
@@ -86,21 +97,21 @@ impl Fleet {
 
         loop {
             let pulls: Vec<_> =
-                regions().into_iter().map(|region| self.pull_override_pages(region)).collect();
+                regions().into_iter().map(|region| self.pull_pages(region)).collect();
             join_all(pulls).await;
             sleep(PULL_INTERVAL).await;
         }
     }
 
     /// Fetches the pages that differ from one region's, without pauses.
-    async fn pull_override_pages(&self, region: String) {
+    async fn pull_pages(&self, region: String) {
         for _ in 0..OVERRIDE_PAGES.div_ceil(MAX_PULLED_PAGES) {
-            let Some(pages) = self.request_override_pages(&region).await else { break };
+            let Some(pages) = self.request_pages(&region).await else { break };
             let is_last = pages.len() < MAX_PULLED_PAGES;
             for (index, theirs) in pages {
-                self.overrides.lock().update(index, |page| page.merge(theirs));
+                self.replica.lock().update(index, |page| page.merge(theirs));
             }
-            self.apply_overrides();
+            self.apply();
             if is_last {
                 break;
             }
@@ -108,21 +119,23 @@ impl Fleet {
     }
 
     /// Asks one random node of a region. Returns `None` if it does not respond.
-    async fn request_override_pages(&self, region: &str) -> Option<Vec<(usize, Page)>> {
-        let query = RegionQuery::OverridePages(self.overrides.lock().digests.clone());
-        if region == self.own_region() {
-            let sibling = self.peers_in(region).pop()?;
-            let response = timeout(PULL_TIMEOUT, self.send(&sibling, region, &query)).await.ok()?;
-            return codec::decode(&response.ok()?);
+    async fn request_pages(&self, region: &str) -> Option<Vec<(usize, Page)>> {
+        let query = OverridePagesQuery(self.replica.lock().digests.clone());
+        if region == self.peers.own_region() {
+            let sibling = self.peers.peers_in(region).pop()?;
+            return timeout(PULL_TIMEOUT, self.peers.send(&sibling, region, &query))
+                .await
+                .ok()?
+                .ok();
         }
 
-        let mut responses = self.gather(&[region.to_owned()], &query, PULL_TIMEOUT).await;
+        let mut responses = self.peers.gather(&[region.to_owned()], &query, PULL_TIMEOUT).await;
         responses.responded.pop().map(|(_, pages)| pages)
     }
 
     /// Returns pages that differ from a peer's. They are chosen at random, so that none starves.
-    pub(crate) fn override_pages(&self, digests: &[u64]) -> Vec<(usize, Page)> {
-        let replica = self.overrides.lock();
+    pub(crate) fn differing_pages(&self, digests: &[u64]) -> Vec<(usize, Page)> {
+        let replica = self.replica.lock();
         let differs = |index: &usize| digests.get(*index) != replica.digests.get(*index);
         let mut indices: Vec<_> = (0..OVERRIDE_PAGES).filter(differs).collect();
         indices.shuffle(&mut rand::rng());
@@ -131,23 +144,18 @@ impl Fleet {
     }
 
     /// Sends writes to the other regions, and returns those that did not confirm.
-    pub(super) async fn push_overrides(&self, entries: Vec<(Caller, Entry)>) -> Vec<String> {
-        let query = RegionQuery::OverrideWrites(entries);
-        self.gather::<()>(&self.other_regions(), &query, PUSH_TIMEOUT).await.missing_regions()
+    pub(super) async fn push(&self, entries: Vec<(Caller, Entry)>) -> Vec<String> {
+        let query = OverrideWritesQuery(entries);
+        self.peers.gather(&self.peers.other_regions(), &query, PUSH_TIMEOUT).await.missing_regions()
     }
 
     /// Applies and stores another region's writes.
-    pub(crate) async fn accept_overrides(
-        &self,
-        entries: &[(Caller, Entry)],
-    ) -> Result<(), StoreError> {
+    pub(crate) async fn accept(&self, entries: &[(Caller, Entry)]) -> Result<(), StoreError> {
         for (id, entry) in entries {
-            self.overrides
-                .lock()
-                .update(Page::index_of(*id), |page| page.insert(*id, entry.clone()));
+            self.replica.lock().update(Page::index_of(*id), |page| page.insert(*id, entry.clone()));
         }
         let pages: Vec<_> = entries.iter().map(|(id, _)| Page::index_of(*id)).collect();
-        self.sync_overrides(&pages).await?;
+        self.sync(&pages).await?;
         self.require_readable(&pages)
     }
 
@@ -160,21 +168,21 @@ impl Fleet {
 
     /// Merges the replica with the store in both directions. Applies the replica even if the store fails. The `audited`
     /// pages are read even if their digests match.
-    pub(super) async fn sync_overrides(&self, audited: &[usize]) -> Result<(), StoreError> {
+    pub(super) async fn sync(&self, audited: &[usize]) -> Result<(), StoreError> {
         let result = Box::pin(self.sync_pages(audited)).await;
-        self.apply_overrides();
+        self.apply();
         result
     }
 
     async fn sync_pages(&self, audited: &[usize]) -> Result<(), StoreError> {
-        let stored = match self.limiter().store().catalog().override_digests().await {
+        let stored = match self.limiter.store().catalog().override_digests().await {
             // Each page then reports it.
             Err(error) if error.kind == StoreFailure::Record => {
                 vec![UNKNOWN_DIGEST; OVERRIDE_PAGES]
             }
             result => result?,
         };
-        let own = self.overrides.lock().digests.clone();
+        let own = self.replica.lock().digests.clone();
         let is_due = |index: &usize| {
             stored.get(*index) != own.get(*index)
                 || audited.contains(index)
@@ -191,7 +199,7 @@ impl Fleet {
     async fn sync_page(&self, index: usize) -> Result<(), StoreError> {
         match self.merge_page(index).await {
             Err(error) if error.kind == StoreFailure::Record => {
-                let key = self.limiter().store().catalog().overrides_key();
+                let key = self.limiter.store().catalog().overrides_key();
                 let reason = format!(
                     "cannot read run-time overrides in {key} ({}): they cannot be changed, and a node without a copy \
                      does not enforce them, blocks included",
@@ -208,7 +216,7 @@ impl Fleet {
     }
 
     async fn merge_page(&self, index: usize) -> Result<(), StoreError> {
-        let catalog = self.limiter().store().catalog();
+        let catalog = self.limiter.store().catalog();
         for _ in 0..MAX_ATTEMPTS {
             let (stored_digest, bytes) = catalog.override_page(index).await?;
             let stored = Page::decode(stored_digest, &bytes).ok_or_else(|| {
@@ -218,7 +226,7 @@ impl Fleet {
             let is_removed = bytes.is_empty() && stored_digest != 0;
 
             let (digest, bytes) = {
-                let mut replica = self.overrides.lock();
+                let mut replica = self.replica.lock();
                 replica.update(index, |page| page.merge(stored));
                 (replica.digests[index], codec::encode(&replica.pages[index]))
             };
@@ -232,10 +240,10 @@ impl Fleet {
     }
 
     /// Hands the overrides to the limiter, if they have changed.
-    pub(super) fn apply_overrides(&self) {
+    pub(super) fn apply(&self) {
         // Held until the end, so that an older set cannot replace a newer one.
-        let mut replica = self.overrides.lock();
-        if let Some(rules) = replica.changed_rules(self.override_time()) {
+        let mut replica = self.replica.lock();
+        if let Some(rules) = replica.changed_rules(self.now()) {
             self.control.set_overrides(rules);
         }
     }

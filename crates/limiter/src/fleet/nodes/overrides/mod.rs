@@ -4,6 +4,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tidegate_core::{
     ids::{Caller, CallerHasher},
     policy::{
@@ -17,7 +18,9 @@ use super::override_set::{Entry, Page};
 use crate::{
     callers::{CallerId, UtcTime},
     codec,
-    fleet::Fleet,
+    control::LimiterControl,
+    peers::Peers,
+    service::Limiter,
 };
 
 pub use super::override_set::{
@@ -25,12 +28,12 @@ pub use super::override_set::{
     OverrideWriteError,
 };
 use activity::Activity;
-pub(crate) use replica::Replica;
+use replica::Replica;
 
-mod activity;
+pub(crate) mod activity;
 mod copy;
 mod replica;
-mod sync;
+pub(crate) mod sync;
 
 /// The largest request that restores overrides, in bytes. Its writes fit in one message to a peer.
 pub const MAX_RESTORE_BYTES: usize = 48 << 10;
@@ -86,17 +89,35 @@ fn policy_id(policies: &PolicySet, name: &str) -> String {
     policies.named(name).map_or(name, |policy| &*policy.id).to_owned()
 }
 
-impl Fleet {
+/// Validates, stores and replicates run-time overrides. Clones share state.
+#[derive(Clone)]
+pub struct Overrides {
+    limiter: Limiter,
+    control: Arc<LimiterControl>,
+    peers: Peers,
+    replica: Arc<Mutex<Replica>>,
+}
+
+impl Overrides {
+    pub(crate) fn new(control: Arc<LimiterControl>, peers: Peers) -> Self {
+        Self {
+            limiter: control.limiter().clone(),
+            control,
+            peers,
+            replica: Arc::new(Replica::empty()),
+        }
+    }
+
     /// Lists the unexpired overrides that this node has loaded, the newest first, with the matches on all nodes.
-    pub async fn overrides(&self) -> OverrideList {
-        let mut entries = self.select_overrides(|_| true);
+    pub async fn list(&self) -> OverrideList {
+        let mut entries = self.select(|_| true);
         entries.sort_by_key(|entry| Reverse(entry.updated.0));
         let is_block = |entry: &&Override| entry.effect == OverrideEffect::Block;
         let blocks: Vec<_> = entries.iter().filter(is_block).map(|entry| entry.id().0).collect();
         let (activity, missing_regions) = self.activity(&blocks).await;
 
         let policies = self.control.base_policies();
-        let mut overrides = self.with_override_status(entries);
+        let mut overrides = self.with_status(entries);
         for listed in &mut overrides {
             listed.warning = activity.warning(&listed.entry, &policies);
             let (checks, last) = activity.matches.get(&listed.id.0).copied().unzip();
@@ -107,7 +128,7 @@ impl Fleet {
     }
 
     /// Whether this node has read the overrides from its store since it started.
-    pub fn has_loaded_overrides(&self) -> bool {
+    pub fn is_loaded(&self) -> bool {
         self.control.progress.overrides_loaded.is_cancelled()
     }
 
@@ -116,11 +137,11 @@ impl Fleet {
     /// # Errors
     ///
     /// If the store is unavailable.
-    pub async fn refresh_overrides(&self) -> Result<(), OverrideWriteError> {
-        if !self.limiter().has_started() {
+    pub async fn refresh(&self) -> Result<(), OverrideWriteError> {
+        if !self.limiter.has_started() {
             return Err(OverrideWriteError::Unavailable(StoreFailure::Unreachable.into()));
         }
-        self.sync_overrides(&[]).await.map_err(OverrideWriteError::Unavailable)
+        self.sync(&[]).await.map_err(OverrideWriteError::Unavailable)
     }
 
     /// Checks that no overrides are hidden from this node, so that an absent one does not exist.
@@ -128,31 +149,26 @@ impl Fleet {
     /// # Errors
     ///
     /// If a stored page is unreadable, and the node has no copy of it.
-    pub fn require_all_overrides(&self) -> Result<(), OverrideWriteError> {
-        let replica = self.overrides.lock();
+    pub fn require_all(&self) -> Result<(), OverrideWriteError> {
+        let replica = self.replica.lock();
         let is_empty = |index: &usize| replica.pages[*index] == Page::default();
         let empty: Vec<_> = (0..replica.pages.len()).filter(is_empty).collect();
         self.require_readable(&empty).map_err(OverrideWriteError::Unreadable)
     }
 
     /// Returns the unexpired overrides that pass `filter`.
-    pub fn select_overrides(&self, filter: impl Fn(&Override) -> bool) -> Vec<Override> {
-        let now = self.override_time();
-        let replica = self.overrides.lock();
+    pub fn select(&self, filter: impl Fn(&Override) -> bool) -> Vec<Override> {
+        let now = self.now();
+        let replica = self.replica.lock();
         let live = replica.pages.iter().flat_map(|page| page.live(now));
         live.filter(|(_, entry)| filter(entry)).map(|(_, entry)| entry.clone()).collect()
     }
 
     /// Returns the overrides of an attribute value, under one policy or all.
-    pub fn overrides_of(
-        &self,
-        attribute: &str,
-        value: &str,
-        policy: Option<&str>,
-    ) -> Vec<Override> {
+    pub fn of_value(&self, attribute: &str, value: &str, policy: Option<&str>) -> Vec<Override> {
         let hashes = self.value_hashes(attribute, value);
-        let policy = policy.map(|name| policy_id(&self.limiter().policies(), name));
-        self.select_overrides(|entry| {
+        let policy = policy.map(|name| policy_id(&self.limiter.policies(), name));
+        self.select(|entry| {
             entry.attribute == attribute
                 && hashes.select(entry)
                 && (policy.is_none() || entry.policy == policy)
@@ -161,12 +177,9 @@ impl Fleet {
 
     /// Lists the overrides that select the value which `value_of` gives for their attribute, the newest first. That
     /// includes the blocks of networks that contain an address.
-    pub fn find_overrides<'a>(
-        &self,
-        value_of: impl Fn(&str) -> Option<&'a str>,
-    ) -> Vec<ListedOverride> {
+    pub fn find<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> Vec<ListedOverride> {
         let mut hashes = BTreeMap::new();
-        let mut entries = self.select_overrides(|entry| value_of(&entry.attribute).is_some());
+        let mut entries = self.select(|entry| value_of(&entry.attribute).is_some());
         entries.retain(|entry| {
             let value = value_of(&entry.attribute).unwrap_or_default();
             let network = entry.to_rule().and_then(|rule| rule.selector.network);
@@ -177,7 +190,7 @@ impl Fleet {
                 || network.zip(parse_address(value)).is_some_and(|(all, one)| all.contains(one))
         });
         entries.sort_by_key(|entry| Reverse(entry.updated.0));
-        self.with_override_status(entries)
+        self.with_status(entries)
     }
 
     fn value_hashes(&self, attribute: &str, value: &str) -> ValueHashes {
@@ -197,10 +210,7 @@ impl Fleet {
     /// # Errors
     ///
     /// If the request is contradictory, has a value that cannot match, or names an unknown policy, limit or tier.
-    pub fn prepare_overrides(
-        &self,
-        request: OverrideRequest,
-    ) -> Result<Vec<Override>, OverrideWriteError> {
+    pub fn prepare(&self, request: OverrideRequest) -> Result<Vec<Override>, OverrideWriteError> {
         let OverrideRequest {
             attribute,
             value,
@@ -240,7 +250,7 @@ impl Fleet {
             .filter(|one| policy.as_deref().is_none_or(|id| *id == *one.id))
             .any(|one| one.labels.iter().any(|label| **label == *attribute));
         let is_shown = network.is_some() || (is_label && value.len() <= MAX_SHOWN_VALUE_BYTES);
-        let now = self.override_time();
+        let now = self.now();
         let start = now.0.div_ceil(MICROS_PER_SECOND);
         let template = Override {
             hash: self.override_hash(&attribute, &value),
@@ -275,7 +285,7 @@ impl Fleet {
     /// # Errors
     ///
     /// Every error but [`OverrideWriteError::Unconfirmed`] leaves the overrides unchanged.
-    pub async fn write_overrides(
+    pub async fn write(
         &self,
         write: OverrideWrite,
         mut overrides: Vec<Override>,
@@ -283,8 +293,7 @@ impl Fleet {
         if write != OverrideWrite::Remove {
             overrides.iter().try_for_each(|entry| self.check_storable(write, entry))?;
         }
-        let earlier =
-            self.select_overrides(|old| overrides.iter().any(|new| old.has_subject_of(new)));
+        let earlier = self.select(|old| overrides.iter().any(|new| old.has_subject_of(new)));
         let warnings = if write == OverrideWrite::Set {
             self.override_warnings(&overrides, &earlier, &Box::pin(self.activity(&[])).await.0)
         } else {
@@ -294,17 +303,13 @@ impl Fleet {
         // A write may also remove earlier overrides of its subject, which are in other pages.
         let pages: Vec<_> =
             overrides.iter().chain(&earlier).map(|one| Page::index_of(one.id().0)).collect();
-        self.sync_overrides(&pages).await.map_err(OverrideWriteError::Unavailable)?;
+        self.sync(&pages).await.map_err(OverrideWriteError::Unavailable)?;
         self.require_readable(&pages).map_err(OverrideWriteError::Unreadable)?;
 
         let entries = self.write_replica(write, &mut overrides)?;
-        self.sync_overrides(&[]).await.map_err(OverrideWriteError::Unconfirmed)?;
-        let missing_regions = Box::pin(self.push_overrides(entries)).await;
-        Ok(OverrideChange {
-            overrides: self.with_override_status(overrides),
-            missing_regions,
-            warnings,
-        })
+        self.sync(&[]).await.map_err(OverrideWriteError::Unconfirmed)?;
+        let missing_regions = Box::pin(self.push(entries)).await;
+        Ok(OverrideChange { overrides: self.with_status(overrides), missing_regions, warnings })
     }
 
     /// Returns the entries that were written, and keeps only their overrides.
@@ -313,8 +318,8 @@ impl Fleet {
         write: OverrideWrite,
         overrides: &mut Vec<Override>,
     ) -> Result<Vec<(Caller, Entry)>, OverrideWriteError> {
-        let now = self.override_time();
-        let mut replica = self.overrides.lock();
+        let now = self.now();
+        let mut replica = self.replica.lock();
         let mut entries = Vec::new();
         overrides.retain_mut(|one| {
             let id = one.id().0;
@@ -453,7 +458,7 @@ impl Fleet {
                 format!("it is larger than {MAX_OVERRIDE_BYTES} bytes")
             } else if entry.to_rule().is_none() {
                 "its `hash` is not 32 hex digits".to_owned()
-            } else if entry.updated.0 > self.override_time().0 + MAX_CLOCK_SKEW {
+            } else if entry.updated.0 > self.now().0 + MAX_CLOCK_SKEW {
                 "its `updated` time is in the future".to_owned()
             } else if entry.secret_id != self.override_secret_id() {
                 OTHER_SECRET.to_owned()
@@ -468,14 +473,14 @@ impl Fleet {
         }))
     }
 
-    fn with_override_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
+    fn with_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
         // One pass for all, because validation clones the policies.
         let (rules, entries): (Vec<_>, Vec<_>) = entries
             .into_iter()
             .filter_map(|entry| Some((Arc::new(entry.to_rule()?), entry)))
             .unzip();
         let (_, errors) =
-            self.control.base_policies().with_runtime_overrides(&self.limiter().hash_key(), &rules);
+            self.control.base_policies().with_runtime_overrides(&self.limiter.hash_key(), &rules);
 
         let secret_id = self.override_secret_id();
         let list = |entry: Override| ListedOverride {
@@ -494,17 +499,17 @@ impl Fleet {
     }
 
     fn override_hash(&self, attribute: &str, value: &str) -> String {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let selector = limiter.policies().selector(&limiter.hash_key(), attribute, value);
         CallerId(Caller(selector.hash)).to_string()
     }
 
     fn override_secret_id(&self) -> u32 {
-        CallerHasher::new(&self.limiter().hash_key()).part("override secret").finish().0[0] as u32
+        CallerHasher::new(&self.limiter.hash_key()).part("override secret").finish().0[0] as u32
     }
 
-    fn override_time(&self) -> UtcTime {
-        self.limiter().cluster_time().into()
+    fn now(&self) -> UtcTime {
+        self.limiter.cluster_time().into()
     }
 }
 

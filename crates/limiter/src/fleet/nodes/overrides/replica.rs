@@ -16,7 +16,7 @@ use tidegate_store::catalog::OVERRIDE_PAGES;
 
 use crate::{
     callers::UtcTime,
-    fleet::peers::override_set::{Override, OverrideEffect, Page},
+    fleet::nodes::override_set::{Override, OverrideEffect, Page},
 };
 
 /// The first match wins: explicit quotas before tiers, and then the newest. The page and the ID break a tie.

@@ -7,8 +7,7 @@ use bincode::{Decode, Encode};
 use tidegate_core::{ids::Key, time::Micros};
 use tidegate_store::{Catalog, catalog::Annotation};
 
-use super::error::RegionError;
-use crate::codec;
+use crate::{codec, peers::RegionError};
 
 const VERSION: u8 = 1;
 /// Attempts at one change.

@@ -3,8 +3,9 @@
 //! `--add` lists a region in every store, because the configuration can only take it in once it has responded. A store
 //! from a release that admitted every region starts its list with those whose usage it has.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bincode::{Decode, Encode};
 use tidegate_core::{
     ids::RegionNumber,
     region_weights::{MAX_REGIONS, Regions},
@@ -16,12 +17,12 @@ use tidegate_system::clock;
 use tokio::time;
 use tracing::debug;
 
-use super::{
-    error::{ChangeError, RegionError},
-    messages::{Admission, RegionQuery},
+use crate::{
+    control::LimiterControl,
+    peers::{ChangeError, Peers, Query, RegionError},
+    service::Limiter,
     stored_list::StoredList,
 };
-use crate::fleet::Fleet;
 
 const ADMITTED: StoredList<RegionList> = StoredList::new(
     ADMITTED_REGIONS_KEY,
@@ -36,10 +37,38 @@ const REGION_TIMEOUT: Duration = Duration::from_secs(3);
 
 type RegionList = BTreeSet<RegionNumber>;
 
-impl Fleet {
+/// A change to the regions that may connect before they are part of the cluster's configuration.
+#[derive(Debug, Clone, Default, Encode, Decode)]
+pub(crate) struct Admission {
+    pub(crate) add: BTreeSet<RegionNumber>,
+    pub(crate) withdraw: BTreeSet<RegionNumber>,
+}
+
+impl Query for Admission {
+    const NAME: &str = "admission";
+    type Response = ();
+}
+
+/// Has a node read its region's list.
+#[derive(Encode, Decode)]
+pub(crate) struct ReadAdmissionsQuery;
+
+impl Query for ReadAdmissionsQuery {
+    const NAME: &str = "read_admissions";
+    type Response = ();
+}
+
+/// Keeps the store's list of admitted regions, and this node's copy of it.
+pub(crate) struct Admissions {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+}
+
+impl Admissions {
     /// Keeps this node's copy of the list current. Never returns.
     pub(crate) async fn follow_admissions(&self) {
-        let store = self.limiter().store();
+        let store = self.limiter.store();
         while !store.is_reachable() {
             time::sleep(RETRY_INTERVAL).await;
         }
@@ -63,7 +92,7 @@ impl Fleet {
 
     /// Admits the regions whose usage a store without a list has, unless the settings name the other regions.
     async fn adopt_known_regions(&self) -> Result<(), RegionError> {
-        let store = self.limiter().store();
+        let store = self.limiter.store();
         let lists_others =
             self.control.config().regions().is_some_and(|regions| !Regions::is_one(regions));
         if lists_others || ADMITTED.read(store.catalog()).await?.is_some() {
@@ -75,7 +104,7 @@ impl Fleet {
         while let Some(cursor) = next {
             let page = store.read_page(PageRequest { cursor, limit: None }).await?;
             let entries = page.records.iter().flat_map(|(_, record)| record.entries.all());
-            let regions = self.limiter().engine().weights().regions();
+            let regions = self.limiter.engine().weights().regions();
             // The configuration decides about those that it has ever had.
             known.extend(entries.map(|entry| entry.region).filter(|region| {
                 ![RegionNumber::LOCAL, RegionNumber::NONE].contains(region)
@@ -102,7 +131,7 @@ impl Fleet {
             let before = stored.clone().unwrap_or_else(|| copy.lock().clone());
 
             // Once the configuration has a region, removing it from there must also shut it out.
-            let status = self.limiter().engine().weights().config_status();
+            let status = self.limiter.engine().weights().config_status();
             let is_configured = |region| status.is_stored && status.regions.takes_part(region);
             let all = change.add.iter().chain(&before).copied();
             list = all
@@ -111,7 +140,7 @@ impl Fleet {
                 .collect();
             Ok((stored.as_ref() != Some(&list)).then(|| list.clone()))
         };
-        ADMITTED.change(self.limiter().store().catalog(), apply).await?;
+        ADMITTED.change(self.limiter.store().catalog(), apply).await?;
         *copy.lock() = list;
         Ok(())
     }
@@ -119,7 +148,7 @@ impl Fleet {
     /// Changes this region's list, and has its nodes read it.
     pub(crate) async fn admit_in_region(&self, change: &Admission) -> Result<(), RegionError> {
         self.change_admissions(change).await?;
-        self.ask_siblings::<()>(&RegionQuery::ReadAdmissions, NODE_TIMEOUT).await;
+        self.peers.ask_siblings(&ReadAdmissionsQuery, NODE_TIMEOUT).await;
         Ok(())
     }
 
@@ -131,9 +160,9 @@ impl Fleet {
 
     /// Changes the list in every region that responds. The others admit a new region when they learn the configuration.
     pub(super) async fn admit(&self, change: Admission) -> Result<(), ChangeError> {
-        let responses =
-            self.gather::<()>(&self.regions(), &RegionQuery::Admit(change), REGION_TIMEOUT).await;
-        let own = responses.missing.into_iter().find(|(region, _)| region == self.own_region());
+        let responses = self.peers.gather(&self.peers.regions(), &change, REGION_TIMEOUT).await;
+        let own =
+            responses.missing.into_iter().find(|(region, _)| region == self.peers.own_region());
         own.map_or(Ok(()), |(region, reason)| Err(ChangeError::NotAdmitted { region, reason }))
     }
 }

@@ -15,7 +15,7 @@ use tidegate_core::{
 };
 
 use self::version_1::CheckpointV1;
-use crate::{callers::HistoryUpdate, codec, fleet::peers::messages::Hint};
+use crate::{callers::HistoryUpdate, codec, hints::Hint};
 
 mod version_1;
 

@@ -1,6 +1,6 @@
 //! Errors from querying a single region or node.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use bincode::{
     Decode, Encode,
@@ -11,6 +11,8 @@ use bincode::{
 use tidegate_cluster::transport::RequestError;
 use tidegate_core::{engine::BacklogFull, ids::NameError, region_weights::RegionWeightsError};
 use tidegate_store::StoreError;
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
+use tracing::warn;
 
 use crate::service::AdjustmentError;
 
@@ -69,6 +71,18 @@ pub(crate) enum RegionError {
     Remote(String),
 }
 
+impl RegionError {
+    /// Logs a message that cannot be read, and returns the error for it.
+    pub(crate) fn undecodable() -> Self {
+        static LOG: LazyLock<(LogThrottle, SystemClock)> =
+            LazyLock::new(|| (LogThrottle::default(), SystemClock::start()));
+        if let Some(times) = LOG.0.take_count(LOG.1.now()) {
+            warn!(times, "a peer's message cannot be read: run the same release on all nodes");
+        }
+        Self::Undecodable
+    }
+}
+
 /// The reason that a change of regions is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ChangeError {
@@ -120,6 +134,8 @@ impl<Context> Decode<Context> for RegionError {
         Ok(if message == NO_ROUTE { Self::NoRoute } else { Self::Remote(message) })
     }
 }
+
+bincode::impl_borrow_decode!(RegionError);
 
 #[cfg(test)]
 mod tests {

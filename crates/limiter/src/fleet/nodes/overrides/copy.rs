@@ -13,10 +13,11 @@ use tokio::{task, time};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::Overrides;
 use crate::{
     codec,
     config::StoreBackend,
-    fleet::{Fleet, peers::override_set::Page},
+    fleet::nodes::override_set::Page,
     state::{read_optional, store_id},
     telemetry::ProblemKind,
 };
@@ -55,19 +56,19 @@ fn checksum(body: &[u8]) -> [u8; 8] {
     SipHasher24::new().hash(body).to_le_bytes()
 }
 
-impl Fleet {
+impl Overrides {
     /// Applies the overrides that the previous process has saved for this store. Call it before the first check.
-    pub(crate) fn resume_overrides(&self) {
-        let Some(path) = self.override_file() else { return };
+    pub(crate) fn resume(&self) {
+        let Some(path) = self.file() else { return };
         let read = read_optional(&path)
             .and_then(|bytes| bytes.as_deref().map(SavedOverrides::from_bytes).transpose());
 
         match read {
             Ok(Some(saved)) if saved.store == store_id(&self.control.config) => {
                 for (index, theirs) in saved.pages.into_iter().enumerate() {
-                    self.overrides.lock().update(index, |page| page.merge(theirs));
+                    self.replica.lock().update(index, |page| page.merge(theirs));
                 }
-                self.apply_overrides();
+                self.apply();
             }
             Ok(_) => {}
             // The store has the original, so this must not prevent a start.
@@ -79,20 +80,20 @@ impl Fleet {
     }
 
     /// Saves the replica whenever it has changed, and for the last time after `stop`.
-    pub(crate) async fn keep_saving_overrides(&self, stop: &CancellationToken) {
-        let Some(path) = self.override_file() else { return stop.cancelled().await };
+    pub(crate) async fn keep_saving(&self, stop: &CancellationToken) {
+        let Some(path) = self.file() else { return stop.cancelled().await };
         // A node without overrides writes no file. A copy that was resumed is written once more.
         let mut saved = vec![Page::default().digest(); OVERRIDE_PAGES];
 
         let mut is_last = false;
         while !is_last {
             is_last = stop.run_until_cancelled(time::sleep(INTERVAL)).await.is_none();
-            let digests = self.overrides.lock().digests.clone();
+            let digests = self.replica.lock().digests.clone();
             if digests == saved {
                 continue;
             }
 
-            match self.save_overrides(path.clone()).await {
+            match self.save(path.clone()).await {
                 Ok(()) => saved = digests,
                 Err(error) => {
                     let text = format!(
@@ -108,18 +109,18 @@ impl Fleet {
         }
     }
 
-    async fn save_overrides(&self, path: PathBuf) -> io::Result<()> {
-        let fleet = self.clone();
+    async fn save(&self, path: PathBuf) -> io::Result<()> {
+        let this = self.clone();
         let write = task::spawn_blocking(move || {
-            let pages = fleet.overrides.lock().pages.clone();
-            let saved = SavedOverrides { store: store_id(&fleet.control.config), pages };
+            let pages = this.replica.lock().pages.clone();
+            let saved = SavedOverrides { store: store_id(&this.control.config), pages };
             files::replace_with(&path, &saved.to_bytes())
         });
         write.await.map_err(io::Error::other)?
     }
 
     /// The memory store has its snapshot instead.
-    fn override_file(&self) -> Option<PathBuf> {
+    fn file(&self) -> Option<PathBuf> {
         let config = &self.control.config;
         let is_on_redis = matches!(config.store, StoreBackend::Redis(_));
         config.state_dir.path().filter(|_| is_on_redis).map(|directory| directory.join(FILE))
@@ -131,7 +132,7 @@ mod tests {
     use tidegate_core::ids::Caller;
 
     use super::{HEADER, Page, SavedOverrides};
-    use crate::{callers::UtcTime, fleet::peers::override_set::Entry};
+    use crate::{callers::UtcTime, fleet::nodes::override_set::Entry};
 
     #[test]
     fn keeps_tombstones_and_rejects_every_changed_or_missing_byte() {

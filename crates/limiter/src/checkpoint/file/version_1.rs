@@ -10,7 +10,7 @@ use tidegate_core::{
 };
 
 use super::Checkpoint;
-use crate::fleet::{peers::messages::Hint, usage::finality::format_0_6::Losses};
+use crate::{hints::Hint, journal::format_0_6::Losses};
 
 #[derive(Decode)]
 pub(super) struct CheckpointV1 {

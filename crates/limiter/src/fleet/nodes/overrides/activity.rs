@@ -14,9 +14,10 @@ use tidegate_core::{
     policy::{PolicySet, likely_attribute},
 };
 
-use crate::fleet::{
-    Fleet,
-    peers::{messages::RegionQuery, override_set::Override},
+use super::Overrides;
+use crate::{
+    fleet::nodes::override_set::Override,
+    peers::{EveryNode, Query},
 };
 
 const REGION_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -100,17 +101,22 @@ fn configured_attributes(policies: &PolicySet) -> Vec<&str> {
     names.into_iter().collect()
 }
 
-impl Fleet {
+/// What a node has seen of these blocks, and of the attributes of checks.
+#[derive(Encode, Decode)]
+pub(crate) struct ActivityQuery(pub(crate) Vec<Caller>);
+
+impl Query for ActivityQuery {
+    const NAME: &str = "activity";
+    type Response = Activity;
+}
+
+impl Overrides {
     /// Collects the activity of all nodes for these blocks. Also returns the regions that did not respond.
     pub(super) async fn activity(&self, blocks: &[Caller]) -> (Activity, Vec<String>) {
-        let regions = self.regions();
+        let regions = self.peers.regions();
         let query = async |ids: &[Caller]| {
-            self.gather::<Activity>(
-                &regions,
-                &RegionQuery::RegionActivity(ids.to_vec()),
-                REGION_TIMEOUT,
-            )
-            .await
+            let query = EveryNode { query: ActivityQuery(ids.to_vec()), within: SIBLING_TIMEOUT };
+            self.peers.gather(&regions, &query, REGION_TIMEOUT).await
         };
         let batches = blocks.chunks(BLOCKS_PER_QUERY).chain(blocks.is_empty().then_some(blocks));
 
@@ -120,21 +126,15 @@ impl Fleet {
             activity = responses
                 .responded
                 .into_iter()
-                .map(|(_, more)| more)
+                .flat_map(|(_, nodes)| nodes.successes())
                 .fold(activity, Activity::merge);
         }
         (activity, missing.into_iter().collect())
     }
 
-    pub(crate) async fn region_activity(&self, blocks: &[Caller]) -> Activity {
-        let siblings =
-            self.ask_siblings(&RegionQuery::NodeActivity(blocks.to_vec()), SIBLING_TIMEOUT).await;
-        siblings.into_iter().fold(self.node_activity(blocks), Activity::merge)
-    }
-
     pub(crate) fn node_activity(&self, blocks: &[Caller]) -> Activity {
-        let attributes = self.limiter().attribute_names();
-        let replica = self.overrides.lock();
+        let attributes = self.limiter.attribute_names();
+        let replica = self.replica.lock();
         let matches = blocks.iter().filter_map(|id| {
             let (checks, last) = replica.matches(*id)?.get();
             (checks > 0).then_some((*id, (checks, last.0)))

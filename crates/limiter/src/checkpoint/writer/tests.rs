@@ -16,7 +16,7 @@ use tidegate_core::{
 };
 
 use super::*;
-use crate::fleet::{Checkpoint, usage::checkpoint_file::CheckpointError};
+use crate::checkpoint::{Checkpoint, file::CheckpointError};
 
 const POLICIES: &str = "[[policy]]\nname = 'api'\nkey = ['customer']\n\
                         limit = [{ name = 'daily', quota = 100000, window = '1d' }]";

@@ -1,4 +1,4 @@
-//! Streams saves to the [checkpoint file](super::checkpoint_file): appends what has changed, or else rewrites it.
+//! Streams saves to the [checkpoint file](super::file): appends what has changed, or else rewrites it.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,8 +15,8 @@ use tidegate_core::{
 };
 use tidegate_system::files;
 
-use super::checkpoint_file::{Body, Entry};
-use crate::{codec, fleet::peers::messages::Hint};
+use super::file::{Body, Entry};
+use crate::{codec, hints::Hint};
 
 /// A smaller file is rewritten by every save, which costs no more than an append.
 const MIN_APPEND_BYTES: u64 = 64 << 10;

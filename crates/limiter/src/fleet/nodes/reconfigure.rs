@@ -19,12 +19,13 @@ use tidegate_core::{
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tracing::info;
 
-use super::{
-    error::ChangeError,
-    messages::{Admission, RegionQuery},
-    routing::RegionResponses,
+use super::admission::{Admission, Admissions};
+use crate::{
+    control::LimiterControl,
+    fleet::QueryError,
+    peers::{ChangeError, Peers, Query, RegionResponses},
+    service::Limiter,
 };
-use crate::fleet::{Fleet, QueryError};
 
 /// Timeout for each region's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -178,16 +179,42 @@ impl RegionResponses<ConfigProgress> {
     }
 }
 
-impl Fleet {
+/// A region's progress with the configuration.
+#[derive(Encode, Decode)]
+pub(crate) struct ConfigProgressQuery;
+
+impl Query for ConfigProgressQuery {
+    const NAME: &str = "config_progress";
+    type Response = ConfigProgress;
+}
+
+/// Proposes the regions and weights that succeed configuration epoch `after`. The response says whether a node accepted them.
+#[derive(Encode, Decode)]
+pub(crate) struct ProposeRegionsQuery {
+    pub(crate) after: u64,
+    pub(crate) weights: Vec<(String, u32)>,
+}
+
+impl Query for ProposeRegionsQuery {
+    const NAME: &str = "propose_regions";
+    type Response = bool;
+}
+
+/// Changes the cluster's regions.
+pub struct RegionChanges {
+    pub(crate) limiter: Limiter,
+    pub(crate) control: Arc<LimiterControl>,
+    pub(crate) peers: Peers,
+    pub(crate) admissions: Arc<Admissions>,
+}
+
+impl RegionChanges {
     /// Advances `change` by one step, if given, and reports the state of the regions.
     ///
     /// # Errors
     ///
     /// Returns [`QueryError::Unsupported`], without side effects, if the change is invalid.
-    pub async fn change_regions(
-        &self,
-        change: Option<&RegionChange>,
-    ) -> Result<RegionsReport, QueryError> {
+    pub async fn change(&self, change: Option<&RegionChange>) -> Result<RegionsReport, QueryError> {
         let step = async {
             let rest = match change {
                 Some(change) => Some(self.apply_admissions(change).await?),
@@ -221,14 +248,14 @@ impl Fleet {
         let add: BTreeSet<_> =
             added.filter(|it| !admitted.contains(it) && !regions.takes_part(*it)).collect();
         if !add.is_empty() || !withdraw.is_empty() {
-            self.admit(Admission { add, withdraw }).await?;
+            self.admissions.admit(Admission { add, withdraw }).await?;
         }
         Ok(rest)
     }
 
     /// The configuration, if this node has one that can be changed.
     fn stored_regions(&self) -> Result<Arc<Regions>, ChangeError> {
-        let status = self.limiter().engine().weights().config_status();
+        let status = self.limiter.engine().weights().config_status();
         match self.control.config().regions() {
             None => Err(ChangeError::NoRegionList),
             Some(_) if !status.is_stored => Err(ChangeError::NotStored),
@@ -237,7 +264,7 @@ impl Fleet {
     }
 
     async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, ChangeError> {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let history = limiter.engine().weights();
         let regions = self.stored_regions()?;
         let weights = change.cloned().unwrap_or_default().apply_to(&regions)?;
@@ -245,7 +272,7 @@ impl Fleet {
         let names: BTreeSet<_> =
             regions.names().chain(weights.keys()).map(ToString::to_string).collect();
         let names: Vec<_> = names.into_iter().collect();
-        let progress = self.gather(&names, &RegionQuery::ConfigProgress, RESPONSE_TIMEOUT).await;
+        let progress = self.peers.gather(&names, &ConfigProgressQuery, RESPONSE_TIMEOUT).await;
 
         let gone: Vec<_> = change.iter().flat_map(|change| &change.force_remove).collect();
         if let Some(region) = gone.iter().find(|region| progress.of(region).is_some()) {
@@ -291,8 +318,8 @@ impl Fleet {
             return None;
         }
 
-        let now = self.limiter().cluster_time() - CLOCK_MARGIN;
-        let policies = self.limiter().policies();
+        let now = self.limiter.cluster_time() - CLOCK_MARGIN;
+        let policies = self.limiter.policies();
         let limit = policies.with_domains().flat_map(|policy| &policy.limits).find(|limit| {
             let oldest_start = limit.window.start(limit.window.oldest_running_at(now));
             limit.is_strict() && regions.gone_at(oldest_start).next().is_some()
@@ -307,7 +334,7 @@ impl Fleet {
     /// Lists this region once it has served traffic, so that exports cannot overlook it when it is unreachable.
     /// Weight 0 leaves every share as it is. Never returns.
     pub(crate) async fn enroll_region(&self) {
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let name = &self.control.config().id.region;
         let change = RegionChange {
             add: [name.to_string()].into(),
@@ -345,16 +372,16 @@ impl Fleet {
         let coordinator: Vec<_> =
             regions.names().filter(is_coordinator).map(ToString::to_string).collect();
         let weights = weights.iter().map(|(name, weight)| (name.to_string(), *weight)).collect();
-        let proposal = RegionQuery::ProposeRegions { after: regions.epoch().0, weights };
+        let proposal = ProposeRegionsQuery { after: regions.epoch().0, weights };
         // Ignore the response. The next call will see whether the store recorded the change.
-        self.gather::<bool>(&coordinator, &proposal, RESPONSE_TIMEOUT).await;
+        self.peers.gather(&coordinator, &proposal, RESPONSE_TIMEOUT).await;
         format!("the store of region {} has not recorded the change yet", coordinator.concat())
     }
 
     pub(crate) fn local_progress(&self) -> ConfigProgress {
-        let status = self.limiter().engine().weights().config_status();
+        let status = self.limiter.engine().weights().config_status();
         let is_current = status.stored_epoch == Some(status.regions.epoch());
-        let recovery = self.limiter().engine().recovery().status();
+        let recovery = self.limiter.engine().recovery().status();
         ConfigProgress {
             fingerprint: status.is_stored.then(|| status.regions.fingerprint()),
             agreed: status.regions.agreed_from().filter(|_| is_current).map(|agreed| agreed.0),
@@ -371,7 +398,7 @@ impl Fleet {
         let named =
             |(name, weight): &(String, u32)| RegionName::new(name).map(|name| (name, *weight));
         let weights: Weights = weights.iter().map(named).collect::<Result<_, _>>()?;
-        let limiter = self.limiter();
+        let limiter = &self.limiter;
         let split = split_of(&weights)?;
         let (now, names) = (limiter.clock().now(), weights.into_keys().collect());
         Ok(limiter.engine().weights().propose_regions(now, ConfigEpoch(after), split, names))

@@ -15,7 +15,7 @@ use tidegate_store::{
 };
 
 use super::RETENTION;
-use crate::fleet::peers::{error::RegionError, stored_list::StoredList};
+use crate::{peers::RegionError, stored_list::StoredList};
 
 const GAPS: StoredList<Vec<Gap>> = StoredList::new(GAPS_KEY, "list of gaps", RETENTION);
 const LOSSES: StoredList<Losses> = StoredList::new(LOSSES_KEY, "list of losses", RETENTION);

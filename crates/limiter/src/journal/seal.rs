@@ -8,8 +8,8 @@ use tidegate_core::{
 };
 use tidegate_store::Catalog;
 
-use super::{JOURNAL, format_0_6};
-use crate::fleet::{Fleet, peers::error::RegionError};
+use super::{JOURNAL, JournalWriter, format_0_6};
+use crate::peers::RegionError;
 
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct SealedJournal {
@@ -19,7 +19,7 @@ pub(crate) struct SealedJournal {
     pub(crate) unlisted: Vec<String>,
 }
 
-impl Fleet {
+impl JournalWriter {
     /// Seals the windows that end by `until`, as far as the store has their usage. The `drained` processes have none.
     pub(crate) async fn seal(
         &self,
@@ -37,7 +37,7 @@ impl Fleet {
             sealed.1 = journal.seal(until, drained);
             sealed.0.clone_from(journal);
         };
-        let (journal, complete_through) = match self.update_journal(&mut seal).await {
+        let (journal, complete_through) = match self.update(&mut seal).await {
             Ok(()) => sealed,
             Err(RegionError::Store(_)) => self.read_without_sealing(until, drained).await?,
             Err(error) => return Err(error),
@@ -52,7 +52,7 @@ impl Fleet {
         until: ClusterTime,
         drained: &[Process],
     ) -> Result<(Journal, ClusterTime), RegionError> {
-        let stored = JOURNAL.read(self.limiter().store().catalog()).await?.unwrap_or_default();
+        let stored = JOURNAL.read(self.limiter.store().catalog()).await?.unwrap_or_default();
         let journal = self.prepare_update(stored)?.journal;
         let mut sealed = journal.clone();
         let complete_through = sealed.seal(until, drained);
@@ -67,10 +67,10 @@ impl Fleet {
 
     /// Hands the reporter the incidents that the store records elsewhere. Returns the nodes of release 0.6 that may
     /// still run, each with the time through which the store has its usage.
-    pub(super) async fn collect_incidents(
+    pub(crate) async fn collect_incidents(
         &self,
     ) -> Result<Vec<(String, ClusterTime)>, RegionError> {
-        let store = self.limiter().store();
+        let store = self.limiter.store();
         let evictions = store.read_evictions().await?;
         for (of_protected, at) in [(false, evictions.last), (true, evictions.last_unsafe)] {
             if at.0 > 0 {
@@ -85,7 +85,7 @@ impl Fleet {
 
         self.add_incidents(format_0_6::read_losses(store.catalog()).await?);
         let gaps = format_0_6::read_gaps(store.catalog()).await?;
-        let (now, mut reporter) = (self.limiter().cluster_time(), self.finality.reporter.lock());
+        let (now, mut reporter) = (self.limiter.cluster_time(), self.reporter.lock());
         let mut running = Vec::new();
         for gap in gaps {
             // A checkpoint of that process has taken the gap's place.
@@ -116,7 +116,7 @@ impl Fleet {
     }
 
     fn add_incidents(&self, incidents: impl IntoIterator<Item = Incident>) {
-        let (now, mut reporter) = (self.limiter().cluster_time(), self.finality.reporter.lock());
+        let (now, mut reporter) = (self.limiter.cluster_time(), self.reporter.lock());
         incidents.into_iter().for_each(|incident| reporter.add_incident(incident, now));
     }
 }
