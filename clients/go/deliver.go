@@ -139,7 +139,7 @@ func (c *Client) deliver(d *delivery) {
 	}
 }
 
-// isFinalRejection is false for the statuses of an older node or a wrong token, which an operator can fix.
+// isFinalRejection is false for the statuses of a wrong route or token, which an operator can fix.
 func isFinalRejection(status int) bool {
 	return status/100 == 4 && !slices.Contains([]int{http.StatusNotFound, http.StatusUnauthorized, http.StatusForbidden}, status)
 }

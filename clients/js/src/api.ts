@@ -129,7 +129,7 @@ const MAX_BATCH_BYTES = 1024 * 1024;
 const TRACEPARENT = /^[\da-f]{2}-[\da-f]{32}-[\da-f]{16}-[\da-f]{2}$/;
 const REQUEST_ID = /^[!-~]{1,128}$/;
 const INVALID_STATUSES = [400, 401, 403, 409, 422];
-/** A delivery may succeed later, once the tokens agree or the node is upgraded. */
+/** A delivery may succeed later, once the tokens agree or a proxy has its route back. */
 const TEMPORARY_STATUSES = [401, 403, 404];
 
 /** Parses a response, or throws the corresponding error. */

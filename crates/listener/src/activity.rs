@@ -48,7 +48,7 @@ const IDLE_TICKS: u32 = 15;
 
 /// Activity counters for one connection.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct ConnectionActivity {
     /// Responses waiting to be written.
     pub(super) outbox: Arc<Outbox>,
     /// The number of completed reads.
@@ -73,7 +73,7 @@ pub(super) struct Progress {
     waker: Waker,
 }
 
-impl Progress {
+impl ConnectionActivity {
     pub(super) fn new(outbox: Arc<Outbox>, draining: Arc<AtomicBool>, waker: Waker) -> Self {
         Self {
             outbox,
@@ -150,11 +150,11 @@ pub(super) struct ActivityTracker {
 
 impl ActivityTracker {
     /// Returns the number of consecutive ticks without a new request, or 0 if one has arrived since the last tick.
-    pub(super) fn idle_ticks(&self, progress: &Progress) -> u32 {
+    pub(super) fn idle_ticks(&self, progress: &ConnectionActivity) -> u32 {
         if progress.requests.load(Relaxed) == self.requests { self.idle } else { 0 }
     }
 
-    pub(super) fn look(&mut self, progress: &Progress) -> ConnectionHealth {
+    pub(super) fn look(&mut self, progress: &ConnectionActivity) -> ConnectionHealth {
         let load = |counter: &AtomicU32| counter.load(Relaxed);
         // A client that reads nothing may still send requests, so this comes first.
         let writes = progress.outbox.writes();
@@ -197,7 +197,7 @@ impl ActivityTracker {
 /// A connection's service, which counts its requests.
 pub(super) struct CountingService {
     pub(super) front: HttpService,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<ConnectionActivity>,
     /// Used only if the connection turns out to be HTTP/2.
     pub(super) client: Http2Client,
 }
@@ -238,7 +238,7 @@ pub(super) struct ResponseFuture {
     stage: Stage,
     version: Version,
     can_roll_back: bool,
-    progress: Arc<Progress>,
+    progress: Arc<ConnectionActivity>,
 }
 
 enum Stage {
@@ -260,7 +260,7 @@ enum ClientCheck {
 
 impl ClientCheck {
     /// Ready once `read_closed` is up to date, and hyper has had its chance to drop a reset stream.
-    fn poll(&mut self, progress: &Progress, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(&mut self, progress: &ConnectionActivity, cx: &mut Context<'_>) -> Poll<()> {
         match self {
             Self::Stream(client, check) => check.poll(client, cx),
             Self::Connection { freeze } => {
@@ -355,7 +355,7 @@ pub(super) struct CountingStream {
     /// Bytes that were already read, replayed before reading from `io`.
     pub(super) buffered: Bytes,
     pub(super) io: TokioIo<Box<dyn ByteStream>>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<ConnectionActivity>,
     /// Set once the write side is shut down.
     pub(super) linger: Option<Linger>,
     /// Only for HTTP/2, where one write can have many responses.
@@ -456,7 +456,8 @@ mod tests {
     #[test]
     fn client_that_stops_reading_is_stalled() {
         let connected = PendingResponses::new(u64::MAX).connect();
-        let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
+        let progress =
+            ConnectionActivity::new(connected.outbox(), Arc::default(), Waker::noop().clone());
         let mut watched = ActivityTracker::default();
         let mut response = ResponseChunk::new(vec![0; 100].into(), &connected.outbox());
         for _ in 0..50 {
@@ -480,7 +481,8 @@ mod tests {
     #[test]
     fn distinguishes_stalled_idle_and_busy() {
         let connected = PendingResponses::new(0).connect();
-        let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
+        let progress =
+            ConnectionActivity::new(connected.outbox(), Arc::default(), Waker::noop().clone());
         let looks = |watched: &mut ActivityTracker, n: u32| {
             (0..n)
                 .map(|_| watched.look(&progress))

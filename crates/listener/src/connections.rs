@@ -40,7 +40,9 @@ use tokio::{
 };
 
 use super::{
-    activity::{ActivityTracker, ConnectionHealth, CountingService, CountingStream, Progress},
+    activity::{
+        ActivityTracker, ConnectionActivity, ConnectionHealth, CountingService, CountingStream,
+    },
     direct::{self, DirectEndpoints},
     freeze,
     front::HttpService,
@@ -99,7 +101,7 @@ pub struct Connections {
 /// A connection and its state at the last inspection, if any.
 #[derive(Debug)]
 struct WatchedConnection {
-    progress: Weak<Progress>,
+    progress: Weak<ConnectionActivity>,
     last: Option<ActivityTracker>,
     ends_at: Option<Instant>,
 }
@@ -173,9 +175,9 @@ impl Connections {
     }
 
     /// Picks a connection to evict. Ties go to the first, which is usually the oldest.
-    fn idlest(&self) -> Option<Arc<Progress>> {
+    fn idlest(&self) -> Option<Arc<ConnectionActivity>> {
         let mut watched = self.watched.lock();
-        let mut idlest: Option<(u32, Arc<Progress>)> = None;
+        let mut idlest: Option<(u32, Arc<ConnectionActivity>)> = None;
         let mut compared = Vec::new();
         while compared.len() < MAX_COMPARED
             && let Some(connection) = watched.pop_front()
@@ -195,7 +197,7 @@ impl Connections {
     }
 
     /// Registers a connection for inspection.
-    fn watch(&self, progress: &Arc<Progress>) {
+    fn watch(&self, progress: &Arc<ConnectionActivity>) {
         let mut watched = self.watched.lock();
         // Many may have ended since the last inspection.
         if watched.len() >= 2 * self.max {
@@ -405,7 +407,7 @@ async fn serve_connection(
 ) {
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let draining = connections.draining.clone();
-    let progress = Arc::new(Progress::new(connected.outbox(), draining, waker));
+    let progress = Arc::new(ConnectionActivity::new(connected.outbox(), draining, waker));
     // Register before the handshake, so that a stuck handshake can time out or be evicted.
     connections.watch(&progress);
 
@@ -427,7 +429,7 @@ async fn serve_with_hyper(
     stream: Box<dyn ByteStream>,
     buffered: Vec<u8>,
     front: HttpService,
-    progress: &Arc<Progress>,
+    progress: &Arc<ConnectionActivity>,
 ) {
     let is_http2 = buffered.starts_with(b"PRI * HTTP/2");
     let client = Http2Client::new(poll_fn(|cx| Poll::Ready(cx.waker().clone())).await);

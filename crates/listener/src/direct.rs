@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     abandoned::{roll_back, rolled_back_problem},
-    activity::Progress,
+    activity::ConnectionActivity,
     front::{REQUEST_ID, is_plain_id, new_id},
     grouping::wait_for_group,
     outgoing::{Outbox, ResponseChunk},
@@ -66,7 +66,7 @@ pub(super) async fn serve(
     stream: &mut Box<dyn ByteStream>,
     endpoints: &impl DirectEndpoints,
     peer: IpAddr,
-    progress: &Progress,
+    progress: &ConnectionActivity,
 ) -> Option<Vec<u8>> {
     let mut date = HttpDate::default();
     loop {

@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Origin, Override,
-    Policy, PolicySet, QuotaSource, ValuePattern,
+    Attributes, Condition, Consistency, Limit, MatchBudget, Origin, Override, Policy, PolicySet,
+    QuotaSource, ValuePattern,
 };
 use tidegate_model::ids::{Caller, CallerHasher, LimitId, Secret};
 
@@ -174,26 +174,6 @@ impl PolicySet {
         };
         new.names_callers(&found.matches)
             && (is_added || limit.quota == 0 || old.is_some_and(is_changed_alone))
-    }
-
-    /// Adapts the policies for replaying a trace in one region, where every consistency mode is exact. Traces do not
-    /// record when requests end, so concurrency limits deny only blocked callers.
-    #[must_use]
-    pub fn for_replay(self) -> Self {
-        let simplified = |policy: Arc<Policy>| {
-            // Cloning clears the memoized values, which describe the old limits.
-            let mut policy = Policy::clone(&policy);
-            let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
-            for limit in policy.definition.limits.iter_mut().chain(adjusted) {
-                limit.consistency = Consistency::Eventual;
-                if limit.algorithm == Algorithm::Concurrency && limit.quota > 0 {
-                    (limit.algorithm, limit.quota) = (Algorithm::FixedWindow, MAX_QUOTA);
-                }
-            }
-            Arc::new(policy)
-        };
-        let policies = self.policies.into_iter().map(simplified).collect();
-        Self::with_parts(policies, self.descriptors, self.discards)
     }
 }
 

@@ -30,7 +30,7 @@ FIRST_RETRY_SECONDS = 0.2
 LAST_RETRY_SECONDS = 1.5
 UNREACHABLE_SECONDS = 0.5
 POLL_SECONDS = 0.05
-# An older node, or a token that is being replaced.
+# A token that is being replaced, or a proxy that has lost its route.
 RETRIED_STATUSES = (401, 403, 404)
 
 

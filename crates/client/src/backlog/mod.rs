@@ -192,7 +192,7 @@ const fn receipt_of(error: &Error) -> Receipt {
         Error::Unreachable { .. } | Error::CircuitOpen => Receipt::NotSent,
         Error::Rejected(Problem { status, .. }) | Error::InvalidResponse { status, .. } => {
             match *status {
-                // The node's tokens may be corrected, and a node without this endpoint may be upgraded.
+                // The node's tokens may be corrected, and a proxy may get its route back.
                 401 | 403 | 404 => Receipt::Unconfirmed,
                 400..500 => Receipt::Rejected,
                 _ => Receipt::Unconfirmed,

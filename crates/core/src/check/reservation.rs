@@ -9,7 +9,7 @@ use super::{
     signature::{self, MAC_BYTES},
 };
 use crate::{
-    amount::{Amounts, MAX_COUNT},
+    amount::Amounts,
     ids::{Caller, HoldId, Key, RegionNumber, RequestIdHasher, Secret},
     policy::RequestLimit,
     store::{Idempotency, Progress},
@@ -31,13 +31,6 @@ pub struct LimitCharge {
     pub capacity: u64,
     /// The slot of the limit's unit in the [`Amounts`] of the request.
     pub slot: usize,
-}
-
-impl LimitCharge {
-    /// Whether the caller was unlimited, or could exceed its quota without bound.
-    const fn is_uncapped(&self) -> bool {
-        self.capacity == MAX_COUNT && self.quota < MAX_COUNT
-    }
 }
 
 /// A charge that is held until it is settled or expires.
@@ -82,8 +75,7 @@ const MAX_LEASE_LATENESS: Micros = Micros::from_secs(30);
 
 /// The first byte of a token: the version of its layout.
 const VERSION: u8 = 7;
-/// Replaces [`VERSION`] if a limit is uncapped. Release 0.5 rejects such a token, whose settlement it would cap silently
-/// at the default quota.
+/// The same layout, as release 0.6 marked it if a limit was uncapped.
 const UNCAPPED_VERSION: u8 = 8;
 /// Upper bounds on the encoded size of each limit, with its definition if it came with the request, and of the rest.
 const MAX_LIMIT_BYTES: usize = 320;
@@ -116,9 +108,7 @@ impl Reservation {
 
     /// Encodes the reservation as a hex token authenticated with `secret`.
     pub fn to_token(&self, secret: &Secret) -> String {
-        let is_uncapped = self.charged.iter().any(LimitCharge::is_uncapped);
-        let version = if is_uncapped { UNCAPPED_VERSION } else { VERSION };
-        signature::sign(secret, (version, self))
+        signature::sign(secret, (VERSION, self))
     }
 
     /// Decodes a token, if it was made with this secret.
@@ -183,6 +173,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::amount::MAX_COUNT;
     use crate::{amount::MAX_UNITS, ids::LimitId};
 
     fn reservation() -> Reservation {

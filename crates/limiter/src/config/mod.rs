@@ -19,11 +19,13 @@ use tidegate_core::{
 use tidegate_store::RedisUrl;
 use tidegate_system::cluster_keys::ClusterKeys;
 
+pub use declarations::{Declarations, describe_range};
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::{CLUSTER_PORT, Resolver};
 pub use timeouts::{DefaultTimeouts, MAX_ROUND_TRIP, Timeouts};
 pub use variables::Variables;
 
+mod declarations;
 mod parts;
 mod policies;
 mod problem;
@@ -260,7 +262,9 @@ impl LimiterConfig {
         let look_up = |name: &str| env::var(name);
         let mut variables = Variables::new(&look_up);
         let config = raw::parse(text, &mut variables).and_then(|file: raw::LimiterFile| {
-            Resolver::run(text, directory, |resolver| resolver.limiter(&file.tables()))
+            Resolver::run::<raw::LimiterFile, _>(text, directory, |resolver| {
+                resolver.limiter(&file.tables())
+            })
         });
         config.map_err(|error| variables.hide(error))
     }

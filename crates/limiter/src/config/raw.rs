@@ -1,7 +1,7 @@
 //! A configuration file as it is written: typed, but not validated yet.
 //!
 //! Values keep their position in the text, so that later errors name the line. The doc comments and `schemars`
-//! attributes of the fields become the JSON Schema and `docs/reference/settings.md`.
+//! attributes of the fields become the JSON Schema and `docs/reference/settings.md`, and validation reads them too.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -30,16 +30,20 @@ pub struct LimiterTables<'a> {
 }
 
 // Neither this nor the store may have `Debug`: the URL may hold a password.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LimiterFile {
+    #[schemars(skip)]
     region: Option<SpannedText>,
+    #[schemars(skip)]
     node: Option<SpannedText>,
+    #[schemars(skip)]
     state_dir: Option<Spanned<StateDirSetting>>,
     #[serde(default)]
     listen: ListenTable,
     #[serde(default)]
     store: StoreTable,
+    #[schemars(with = "Option<ClusterTable>")]
     cluster: Option<Spanned<ClusterTable>>,
 }
 
@@ -66,9 +70,15 @@ pub enum StateDirSetting {
     Switch(#[schemars(extend("const" = false))] bool),
 }
 
-#[derive(Default, Deserialize)]
+/// Declares `listen.deadline` for both kinds of file.
+#[derive(JsonSchema)]
+#[schemars(extend("default" = "100ms", "range" = ["1ms", "10s"]))]
+pub struct Deadline(pub syntax::Duration);
+
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct ListenTable {
+    #[schemars(with = "Option<Deadline>")]
     deadline: Option<SpannedText>,
 }
 
@@ -78,8 +88,7 @@ struct ListenTable {
 pub struct StoreTable {
     /// Where counters are stored. Use `memory` for a single-node region, or `redis` to share counters between the nodes
     /// in a region. Defaults to `redis` if there is a URL, and to `memory` otherwise.
-    #[schemars(with = "Option<String>")]
-    #[schemars(extend("enum" = ["memory", "redis"]))]
+    #[schemars(with = "Option<String>", extend("enum" = ["memory", "redis"]))]
     pub kind: Option<SpannedText>,
     /// The Redis URL: `redis://[user:password@]host:port/database`, `redis-sentinel://host:port,host:port/name`,
     /// `redis-cluster://host:port,host:port`, `redis-proxy://host:port` or `unix:///path`. For TLS, replace `redis`
@@ -104,19 +113,19 @@ pub struct StoreTable {
     /// system roots. All TLS settings require a `rediss` URL.
     #[schemars(with = "Option<syntax::Path>")]
     pub ca: Option<SpannedText>,
-    /// The client certificate (PEM), if Redis requires mutual TLS. Read only at startup.
+    /// The client certificate (PEM), if Redis requires mutual TLS. It is read for each new connection.
     #[schemars(with = "Option<syntax::Path>")]
     pub cert: Option<SpannedText>,
     /// The private key for `store.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub key: Option<SpannedText>,
-    /// The part of `listen.deadline` that is reserved for Redis: `1ms` to `5s`. A check that is still queued when only
+    /// The part of `listen.deadline` that is reserved for Redis: {range}. A check that is still queued when only
     /// this much remains is shed, and none waits more than four times this. If the round-trip time at startup is 5 ms
     /// or more, the default is increased by three round trips.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "30ms"))]
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "30ms", "range" = ["1ms", "5s"]))]
     pub timeout: Option<SpannedText>,
-    /// How long an `Idempotency-Key` is remembered: `1s` to `24h`. Each one uses a Redis key or an in-memory record.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1h"))]
+    /// How long an `Idempotency-Key` is remembered: {range}. Each one uses a Redis key or an in-memory record.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1h", "range" = ["1s", "24h"]))]
     pub idempotency_ttl: Option<SpannedText>,
     /// The prefix for all Redis keys: 1 to 32 letters, digits, `-` or `_`. Regions that share a server must use
     /// different namespaces.
@@ -132,16 +141,14 @@ pub struct StoreTable {
     pub allow_volatile: Option<Spanned<bool>>,
     /// The maximum number of live keys in the memory store, including those replicated from other regions. When it is
     /// full, checks for new keys fall back to `on_store_failure`.
-    #[schemars(with = "Option<u64>")]
-    #[schemars(range(min = 64, max = 100_000_000))]
-    #[schemars(extend("default" = 4_000_000))]
+    #[schemars(with = "Option<u64>", range(min = 64, max = 100_000_000), extend("default" = 4_000_000))]
     pub max_records: Option<Spanned<u64>>,
     /// The file that keeps the memory store across restarts. Defaults to `counts.snapshot` in the state directory.
     /// Another directory must exist, and each node needs its own file.
     #[schemars(with = "Option<syntax::Path>")]
     pub snapshot: Option<SpannedText>,
-    /// How often the snapshot is written: `1s` to `1h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
+    /// How often the snapshot is written: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s", "range" = ["1s", "1h"]))]
     pub snapshot_interval: Option<SpannedText>,
     /// The circuit breaker suspends calls to a failing or slow Redis for up to 5 s at a time. While it is open, checks
     /// immediately fall back to `on_store_failure`. It also opens when half of recent calls fail.
@@ -152,9 +159,9 @@ pub struct StoreTable {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BreakerTable {
-    /// The p95 latency above which the breaker opens: `1ms` to `5s`, or `off`. Keep it above the Redis round-trip time.
+    /// The p95 latency above which the breaker opens: {range}, or `off`. Keep it above the Redis round-trip time.
     /// The default scales in the same way as `store.timeout`.
-    #[schemars(with = "Option<syntax::DurationOrOff>", extend("default" = "50ms"))]
+    #[schemars(with = "Option<syntax::DurationOrOff>", extend("default" = "50ms", "range" = ["1ms", "5s"]))]
     pub p95: Option<SpannedText>,
     /// The breaker opens when this many calls fail in a row, over 100 ms or longer. Raise it if Redis often pauses, for
     /// example to fork.
@@ -202,17 +209,17 @@ pub struct ClusterTable {
     /// and must never change, or no usage is found. Defaults to the secret, which then cannot be rotated.
     #[schemars(with = "Option<syntax::Path>")]
     pub hash_key_file: Option<SpannedText>,
-    /// How often usage is replicated to other regions: `10ms` to `10s`. Shorter intervals make global limits more
+    /// How often usage is replicated to other regions: {range}. Shorter intervals make global limits more
     /// accurate but use more bandwidth.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "50ms"))]
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "50ms", "range" = ["10ms", "10s"]))]
     pub gossip_interval: Option<SpannedText>,
-    /// The maximum skew between this region's store clock and the median of all regions: `10ms` to `1h`. Beyond this,
+    /// The maximum skew between this region's store clock and the median of all regions: {range}. Beyond this,
     /// `strict` limits deny every request.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "500ms"))]
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "500ms", "range" = ["10ms", "1h"]))]
     pub max_clock_skew: Option<SpannedText>,
-    /// How long an unreachable region keeps its share of `eventual` limits: `1s` to `1h`. Longer values reduce
+    /// How long an unreachable region keeps its share of `eventual` limits: {range}. Longer values reduce
     /// over-admission during a partition, but leave a failed region's share unused for longer.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "30s"))]
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "30s", "range" = ["1s", "1h"]))]
     pub reclaim_after: Option<SpannedText>,
     /// The cluster's regions, with their weights in `strict` limits: `{ eu = 2, us = 1 }`. Nodes of other regions are
     /// refused. Required for `strict` limits, except on Redis without `cluster.seeds` or `cluster.region_address`, where

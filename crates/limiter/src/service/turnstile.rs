@@ -5,6 +5,8 @@
 //! a few checks start in each round of the runtime's queue. The others wait, unparsed and at no cost.
 //!
 //! A turn does not depend on Redis. If that is the bottleneck, rounds are short, and its scheduler sheds checks fairly.
+//! But shedding takes as much CPU as deciding, and would starve a Redis that shares the node's cores. So a node that has
+//! just shed a check pauses between rounds.
 
 use std::{
     sync::{
@@ -14,7 +16,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::Semaphore, task, time::Instant};
+use tokio::{
+    runtime::Handle,
+    sync::Semaphore,
+    task,
+    time::{self, Instant},
+};
 
 /// The checks that use up a round, which is about what two calls to Redis hold.
 const ROUND: u32 = 64;
@@ -22,6 +29,10 @@ const ROUND: u32 = 64;
 const IDLE_YIELD: Duration = Duration::from_micros(100);
 /// Keeps a node that is saturated by single checks from starving batches.
 const MAX_YIELDS: usize = 8;
+/// How many rounds are paced after a check was shed.
+const PACED_ROUNDS: u32 = 64;
+/// The shortest time that Tokio can wait. A pair of workers takes about as long for a round.
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// Admits up to two rounds of checks ahead of the tasks that are ready, in arrival order.
 #[derive(Debug)]
@@ -29,11 +40,17 @@ pub(super) struct Turnstile {
     turns: Arc<Semaphore>,
     /// The turns that have been taken, and are not yet on their way back.
     taken: AtomicU32,
+    /// The rounds that are still to be paced.
+    paced: AtomicU32,
 }
 
 impl Default for Turnstile {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(2 * ROUND as usize)), taken: AtomicU32::new(0) }
+        Self {
+            turns: Arc::new(Semaphore::new(2 * ROUND as usize)),
+            taken: AtomicU32::new(0),
+            paced: AtomicU32::new(0),
+        }
     }
 }
 
@@ -47,10 +64,22 @@ impl Turnstile {
         }
 
         let (turns, taken) = (Arc::clone(&self.turns), self.taken.swap(0, Relaxed));
+        // A node with more workers pauses less often, so that it can still shed a larger flood.
+        let pairs = Handle::current().metrics().num_workers().div_ceil(2);
+        let paced = self.paced.try_update(Relaxed, Relaxed, |rounds| rounds.checked_sub(1));
+        let pauses = paced.is_ok() && rand::random_range(0..pairs) == 0;
         tokio::spawn(async move {
             yield_to_others().await;
+            if pauses {
+                time::sleep(PAUSE).await;
+            }
             turns.add_permits(taken as usize);
         });
+    }
+
+    /// Records that a check was shed.
+    pub(super) fn handle_overload(&self) {
+        self.paced.store(PACED_ROUNDS, Relaxed);
     }
 }
 
@@ -90,5 +119,23 @@ mod tests {
             assert!(started.swap(0, Relaxed) <= 4 * ROUND);
         }
         try_join_all(batches).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_are_paced_only_for_a_while_after_a_check_was_shed() {
+        let turnstile = Turnstile::default();
+        let time_of_rounds = async || {
+            let began = Instant::now();
+            for _ in 0..4 * PACED_ROUNDS {
+                turnstile.pass(ROUND as usize).await;
+            }
+            began.elapsed()
+        };
+
+        assert_eq!(time_of_rounds().await, Duration::ZERO);
+        turnstile.handle_overload();
+        // Two rounds pause at a time.
+        assert!(time_of_rounds().await >= PAUSE * (PACED_ROUNDS / 2 - 1));
+        assert_eq!(time_of_rounds().await, Duration::ZERO);
     }
 }

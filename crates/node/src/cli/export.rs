@@ -23,7 +23,7 @@ use super::{
     arguments::Export,
     exit::{CliError, Exit},
     export_csv::{EXPORT_COLUMNS, PART_COLUMNS, escape, label_column, write_csv},
-    output::Progress,
+    output::Spinner,
     print_error,
 };
 
@@ -179,7 +179,7 @@ impl<W: Write> ExportWriter<W> {
     /// Writes all lines of a body, and shows the progress. The error says why the export is incomplete.
     async fn copy(&mut self, mut body: Incoming) -> anyhow::Result<()> {
         let mut unread = Vec::new();
-        let mut progress = Progress::new();
+        let mut progress = Spinner::new();
         while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame())
             .await
             .map_err(|_| anyhow!("timed out waiting for the node"))?

@@ -44,12 +44,12 @@ pub(crate) fn table(
 }
 
 /// Progress on standard error: a spinner on a terminal, and plain lines in a log.
-pub(crate) struct Progress {
+pub(crate) struct Spinner {
     spinner: ProgressBar,
     next_update: Duration,
 }
 
-impl Progress {
+impl Spinner {
     pub(crate) fn new() -> Self {
         Self { spinner: ProgressBar::new_spinner(), next_update: PROGRESS_INTERVAL }
     }

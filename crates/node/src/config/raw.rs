@@ -1,7 +1,7 @@
 //! A configuration file as it is written: typed, but not validated yet.
 //!
 //! Values keep their position in the text, so that later errors name the line. The doc comments and `schemars`
-//! attributes of the fields become the JSON Schema and `docs/reference/settings.md`.
+//! attributes of the fields become the JSON Schema and `docs/reference/settings.md`, and validation reads them too.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de};
 use tidegate_core::policy::DomainTable;
 use tidegate_limiter::config::{
-    raw::{ClusterTable, LimiterTables, SpannedText, StateDirSetting, StoreTable},
+    raw::{ClusterTable, Deadline, LimiterTables, SpannedText, StateDirSetting, StoreTable},
     syntax,
 };
 use toml::Spanned;
@@ -98,41 +98,33 @@ pub(super) struct WebhookTable {
     #[schemars(with = "syntax::SocketAddress")]
     pub(super) listen: SpannedText,
     /// The maximum body size, in bytes. GitHub sends up to 25 MB.
-    #[schemars(with = "Option<u64>")]
-    #[schemars(range(min = 1_024, max = 26_214_400))]
-    #[schemars(extend("default" = 1_048_576))]
+    #[schemars(with = "Option<u64>", range(min = 1_024, max = 26_214_400), extend("default" = 1_048_576))]
     pub(super) max_body_bytes: Option<Spanned<u64>>,
     /// The maximum number of pending and failed deliveries.
-    #[schemars(with = "Option<u64>")]
-    #[schemars(range(min = 1, max = 100_000_000))]
-    #[schemars(extend("default" = 100_000))]
+    #[schemars(with = "Option<u64>", range(min = 1, max = 100_000_000), extend("default" = 100_000))]
     pub(super) max_queue_length: Option<Spanned<u64>>,
     /// The maximum number of bytes of bodies and headers in the queue. It must be at least twice
     /// `webhook.max_body_bytes`.
-    #[schemars(with = "Option<u64>")]
-    #[schemars(range(min = 2_048, max = 1_099_511_627_776_u64))]
-    #[schemars(extend("default" = 268_435_456))]
+    #[schemars(with = "Option<u64>", range(min = 2_048, max = 1_099_511_627_776_u64), extend("default" = 268_435_456))]
     pub(super) max_queue_bytes: Option<Spanned<u64>>,
     /// How to handle a full queue. `reject` responds with 503. `drop-oldest` evicts the oldest deliveries, starting
     /// with failed ones.
-    #[schemars(with = "Option<String>")]
-    #[schemars(extend("enum" = ["reject", "drop-oldest"]))]
-    #[schemars(extend("default" = "reject"))]
+    #[schemars(with = "Option<String>", extend("enum" = ["reject", "drop-oldest"]), extend("default" = "reject"))]
     pub(super) when_full: Option<SpannedText>,
-    /// A delivery fails if it has waited longer than this: `1s` to `90d`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "3d"))]
+    /// A delivery fails if it has waited longer than this: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "3d", "range" = ["1s", "90d"]))]
     pub(super) max_age: Option<SpannedText>,
-    /// The timeout for each delivery attempt: `10ms` to `1h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
+    /// The timeout for each delivery attempt: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s", "range" = ["10ms", "1h"]))]
     pub(super) timeout: Option<SpannedText>,
     /// How many times the receiver can reject a delivery before it is marked as failed.
     #[schemars(with = "Option<u64>", range(min = 1, max = 1_000), extend("default" = 8))]
     pub(super) max_attempts: Option<Spanned<u64>>,
-    /// The initial retry delay: `10ms` to `1h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1s"))]
+    /// The initial retry delay: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1s", "range" = ["10ms", "1h"]))]
     pub(super) backoff: Option<SpannedText>,
-    /// The maximum retry delay: `10ms` to `1h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1m"))]
+    /// The maximum retry delay: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "1m", "range" = ["10ms", "1h"]))]
     pub(super) max_backoff: Option<SpannedText>,
     /// The senders, each as `[webhook.sender.NAME]`. A name has 1 to 64 letters, digits, `-` or `_`.
     #[serde(default)]
@@ -145,8 +137,7 @@ pub(super) struct WebhookTable {
 #[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "parsed only to be rejected"))]
 pub(super) struct SenderTable {
     /// The signature scheme: `github`, `stripe`, or `standard` for Standard Webhooks.
-    #[schemars(with = "String")]
-    #[schemars(extend("enum" = ["standard", "github", "stripe"]))]
+    #[schemars(with = "String", extend("enum" = ["standard", "github", "stripe"]))]
     pub(super) signature: SpannedText,
     /// A file containing up to 8 signing secrets, one per line.
     #[schemars(with = "syntax::Path")]
@@ -287,17 +278,15 @@ pub(super) struct CanaryTable {
     /// The share of callers in the first step. It grows fivefold with each step.
     #[schemars(with = "Option<syntax::Percentage>", extend("default" = "5%"))]
     pub(super) share: Option<SpannedText>,
-    /// How long each step lasts: `1s` to `24h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10m"))]
+    /// How long each step lasts: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "10m", "range" = ["1s", "24h"]))]
     pub(super) step_duration: Option<SpannedText>,
     /// The share of the canary's callers that may be denied or rejected more often than under the old policies. Above
     /// it, all nodes roll back.
     #[schemars(with = "Option<syntax::Percentage>", extend("default" = "5%"))]
     pub(super) max_denied_increase: Option<SpannedText>,
     /// `automatic`, or `manual` to wait for `tidegate policy canary start`.
-    #[schemars(with = "Option<String>")]
-    #[schemars(extend("enum" = ["automatic", "manual"]))]
-    #[schemars(extend("default" = "automatic"))]
+    #[schemars(with = "Option<String>", extend("enum" = ["automatic", "manual"]), extend("default" = "automatic"))]
     pub(super) start: Option<SpannedText>,
 }
 
@@ -348,9 +337,8 @@ pub(super) struct ListenTable {
     /// The gRPC address. gRPC is disabled by default.
     #[schemars(with = "Option<syntax::SocketAddress>")]
     pub(super) grpc: Option<SpannedText>,
-    /// The connection age at which gRPC clients are asked to reconnect, which rebalances traffic onto new nodes: `1s`
-    /// to `24h`.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "5m"))]
+    /// The connection age at which gRPC clients are asked to reconnect, which rebalances traffic onto new nodes: {range}.
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "5m", "range" = ["1s", "24h"]))]
     pub(super) grpc_connection_age: Option<SpannedText>,
     /// The admin address, which serves health, metrics and state. Do not expose it publicly.
     #[schemars(with = "Option<syntax::SocketAddress>", extend("default" = "127.0.0.1:9090"))]
@@ -359,16 +347,16 @@ pub(super) struct ListenTable {
     /// idle connection is closed, or the new client gets a 503. The hard `ulimit -n` must allow 448 additional files.
     #[schemars(with = "Option<i64>", range(min = 1, max = 1_000_000), extend("default" = 10_000))]
     pub(super) max_connections: Option<Spanned<i64>>,
-    /// How long a check can take before `on_store_failure` applies: `1ms` to `10s`. Set it to at least twice
+    /// How long a check can take before `on_store_failure` applies: {range}. Set it to at least twice
     /// `store.timeout`. If Redis latency is 5 ms or more at startup, the default grows by six round trips.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "100ms"))]
+    #[schemars(with = "Option<Deadline>")]
     pub(super) deadline: Option<SpannedText>,
     /// Serves `/healthz` and `/readyz` on `listen.http` too, for load balancers.
     #[schemars(extend("default" = false))]
     pub(super) health: Option<bool>,
-    /// How long the node keeps serving after `SIGTERM`: `0s` to `10m`. Allow enough time for your load balancer to
+    /// How long the node keeps serving after `SIGTERM`: {range}. Allow enough time for your load balancer to
     /// notice that `/readyz` is failing.
-    #[schemars(with = "Option<syntax::Duration>", extend("default" = "5s"))]
+    #[schemars(with = "Option<syntax::Duration>", extend("default" = "5s", "range" = ["0s", "10m"]))]
     pub(super) drain: Option<SpannedText>,
     /// The TLS certificate chain for these listeners (PEM).
     #[schemars(with = "Option<syntax::Path>")]
@@ -471,8 +459,7 @@ pub(super) struct JwtTable {
     pub(super) keys: Option<SpannedText>,
     /// The accepted algorithms, inferred from the keys by default. Required for a shared secret.
     #[serde(default)]
-    #[schemars(with = "Vec<String>")]
-    #[schemars(extend("items" = { "enum": JWT_ALGORITHMS }))]
+    #[schemars(with = "Vec<String>", extend("items" = { "enum": JWT_ALGORITHMS }))]
     pub(super) algorithms: Vec<SpannedText>,
     /// The `iss` that a token must have. By default, it is not checked.
     pub(super) issuer: Option<String>,

@@ -2,7 +2,7 @@
 
 use schemars::{Schema, generate::SchemaSettings, transform::RecursiveTransform};
 use serde_json::Value;
-use tidegate_limiter::config::syntax::allow_variables;
+use tidegate_limiter::config::{describe_range, syntax::allow_variables};
 
 use super::raw::ConfigFile;
 
@@ -11,6 +11,7 @@ pub fn json_schema() -> Schema {
     SchemaSettings::draft07()
         .with(|settings| settings.inline_subschemas = true)
         .with_transform(RecursiveTransform(remove_null))
+        .with_transform(RecursiveTransform(describe_range))
         .with_transform(allow_variables)
         .into_generator()
         .into_root_schema_for::<ConfigFile>()
@@ -26,7 +27,7 @@ fn remove_null(schema: &mut Schema) {
     }
 }
 
-/// Names and types are derived, but defaults and choices are annotations that could drift from the resolver.
+/// A resolver could ignore a declared default or choice.
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -102,6 +103,7 @@ mod tests {
 
         for (path, field) in settings {
             assert!(field["description"].is_string(), "{path} has no doc comment");
+            assert!(!field["description"].to_string().contains("{range}"), "{path} has no range");
             if let Some(default) = field.get("default").filter(|value| !value.is_object()) {
                 let (implicit, mut explicit) = resolve(&path, &default.to_string());
                 // This field records only whether the timeouts were set explicitly.

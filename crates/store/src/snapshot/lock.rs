@@ -4,13 +4,11 @@
 //! process exits, and the file is left in place.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{File, OpenOptions, TryLockError},
     io,
     os::unix::fs::OpenOptionsExt,
     path::Path,
 };
-
-use rustix::fs::{FlockOperation, flock};
 
 use super::beside;
 
@@ -41,10 +39,10 @@ impl Lock {
             .truncate(false)
             .mode(0o600)
             .open(beside(path, "lock"))?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(LockError::Taken),
-            Err(error) => Err(LockError::Io(error.into())),
+            Err(TryLockError::WouldBlock) => Err(LockError::Taken),
+            Err(TryLockError::Error(error)) => Err(LockError::Io(error)),
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct ShardTracker {
     /// The newest epoch that the node has seen; 0 before the first.
     pub(super) epoch: StoreEpoch,
     /// Set while recovery is unfinished.
-    pub(super) progress: Option<Progress>,
+    pub(super) progress: Option<RecoveryProgress>,
     /// The first resync request that this node made after the restore.
     pub(super) request: Option<u64>,
     /// Until when the shard is presumed to have no room for recovered records.
@@ -92,12 +92,12 @@ impl ShardTracker {
 
     /// Whether the shard is known to have everything that survives in this region.
     pub(super) fn is_restored(&self) -> bool {
-        self.is_open() || self.progress.as_ref().is_some_and(Progress::is_restored)
+        self.is_open() || self.progress.as_ref().is_some_and(RecoveryProgress::is_restored)
     }
 
     /// Whether the shard needs a resync that this node has not requested yet.
     pub(super) fn needs_request(&self) -> bool {
-        self.request.is_none() && self.progress.as_ref().is_some_and(Progress::needs_resync)
+        self.request.is_none() && self.progress.as_ref().is_some_and(RecoveryProgress::needs_resync)
     }
 
     /// The number of the stored configuration of regions.
@@ -186,7 +186,7 @@ impl ShardTracker {
 
 /// How far the recovery of one shard has come.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct RecoveryProgress {
     /// Connected nodes of this region, this one included, that have not written their caches back.
     pub(super) awaited_nodes: Vec<Incarnation>,
     /// Regions that have not completed a resync.
@@ -199,7 +199,7 @@ pub(super) struct Progress {
     caches_cover_loss: bool,
 }
 
-impl Progress {
+impl RecoveryProgress {
     /// Collects the reports of peers. `knows_all_writers` means that this node has been running since before the
     /// loss, and has lost no sibling since.
     pub(super) fn of(

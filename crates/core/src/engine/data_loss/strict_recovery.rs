@@ -13,7 +13,7 @@ use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
 use super::{
     resync_other_region::{PendingResync, Resyncs},
-    shard_progress::{JOIN_GRACE, Progress, ShardTracker},
+    shard_progress::{JOIN_GRACE, RecoveryProgress, ShardTracker},
 };
 use crate::{
     engine::{
@@ -298,8 +298,8 @@ impl<L: LockFamily> StoreRecovery<L> {
             let knows_all_writers = self.loss_began(shard).is_some_and(|at| stable_since < at);
             shard.progress = shard
                 .is_unfinished()
-                .then(|| Progress::of(shard, knows_all_writers, uptime, now, replication));
-            if shard.progress.as_ref().is_none_or(Progress::cancels_resync) {
+                .then(|| RecoveryProgress::of(shard, knows_all_writers, uptime, now, replication));
+            if shard.progress.as_ref().is_none_or(RecoveryProgress::cancels_resync) {
                 shard.request = None;
             }
         }

@@ -1,9 +1,6 @@
 //! Validates the `[cluster]` table.
 
-use std::{
-    collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddr},
-};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use tidegate_core::{
     ids::{RegionName, RegionNumber},
@@ -12,7 +9,7 @@ use tidegate_core::{
 use tidegate_system::cluster_keys::{ClusterKeys, ClusterKeysError};
 use toml::Spanned;
 
-use super::{CLUSTER_PORT, Resolver, identity::local_address, millis, optional, secs};
+use super::{Resolver, identity::local_address, optional};
 use crate::config::{
     CertificateFiles, ClusterConfig, NodeAddress,
     raw::{self, SpannedText},
@@ -26,10 +23,8 @@ impl Resolver<'_> {
         is_on_redis: bool,
     ) -> Option<ClusterConfig> {
         let raw = table.get_ref();
-        let listen = match &raw.listen {
-            Some(text) => self.cluster_listen("cluster.listen", text),
-            None => Some((Ipv4Addr::UNSPECIFIED, CLUSTER_PORT).into()),
-        };
+        let listen =
+            self.cluster_listen("cluster.listen", &self.text("cluster.listen", &raw.listen));
         let seeds = raw.seeds.iter().map(|text| self.node_address("cluster.seeds", text));
         let seeds: Vec<_> = seeds.collect();
         let advertise = match (&raw.advertise, listen) {
@@ -49,20 +44,9 @@ impl Resolver<'_> {
             optional(&raw.region_address, |text| self.node_address("cluster.region_address", text));
         let certificates = self.certificates(table);
         let keys = self.keys(table);
-        let mut span = |field, text: &Option<_>, default, range| {
-            self.span(field, text.as_ref(), default, range)
-        };
-        let hour = secs(3_600);
-        let gossip_interval = span(
-            "cluster.gossip_interval",
-            &raw.gossip_interval,
-            millis(50),
-            millis(10)..=secs(10),
-        );
-        let max_clock_skew =
-            span("cluster.max_clock_skew", &raw.max_clock_skew, millis(500), millis(10)..=hour);
-        let reclaim_after =
-            span("cluster.reclaim_after", &raw.reclaim_after, secs(30), secs(1)..=hour);
+        let gossip_interval = self.span("cluster.gossip_interval", &raw.gossip_interval);
+        let max_clock_skew = self.span("cluster.max_clock_skew", &raw.max_clock_skew);
+        let reclaim_after = self.span("cluster.reclaim_after", &raw.reclaim_after);
         let mut regions = optional(&raw.regions, |written| self.regions(written, own));
         // Seeds and a region's address suggest other regions, and each of those would then spend the whole of a `strict` quota.
         if raw.regions.is_none()

@@ -2,15 +2,13 @@
 
 use std::{fmt, ops::Range, path::Path, time::Duration};
 
-use tidegate_core::{
-    ids::{NodeId, NodeName, RegionName},
-    time::Micros,
-};
+use schemars::JsonSchema;
+use tidegate_core::ids::{NodeId, NodeName, RegionName};
 use toml::Spanned;
 
 use super::{
-    ClusterConfig, ConfigError, ConfigProblem, DefaultTimeouts, LimiterConfig, RedisConfig,
-    StateDir, StoreBackend,
+    ClusterConfig, ConfigError, ConfigProblem, Declarations, DefaultTimeouts, LimiterConfig,
+    RedisConfig, StateDir, StoreBackend,
     raw::{LimiterTables, StateDirSetting},
 };
 
@@ -31,16 +29,22 @@ pub struct Resolver<'a> {
     pub directory: &'a Path,
     /// The errors found so far.
     pub problems: Vec<ConfigProblem>,
+    declarations: Declarations,
 }
 
 impl Resolver<'_> {
-    /// Runs `resolve` and returns its result, or all recorded errors in line order.
-    pub fn run<T>(
+    /// Runs `resolve` on a file whose settings `F` declares. Returns its result, or all recorded errors in line order.
+    pub fn run<F: JsonSchema, T>(
         text: &str,
         directory: &Path,
         resolve: impl FnOnce(&mut Resolver<'_>) -> Option<T>,
     ) -> Result<T, ConfigError> {
-        let mut resolver = Resolver { text, directory, problems: Vec::new() };
+        let mut resolver = Resolver {
+            text,
+            directory,
+            problems: Vec::new(),
+            declarations: Declarations::of::<F>(),
+        };
         let config = resolve(&mut resolver);
         let mut problems = resolver.problems;
         problems.sort_by_key(|problem| problem.line);
@@ -73,13 +77,10 @@ impl Resolver<'_> {
     /// Resolves the limiter settings.
     pub fn limiter(&mut self, raw: &LimiterTables<'_>) -> Option<LimiterConfig> {
         let region = self.region(raw);
-        let written = raw.deadline.as_ref();
-        let deadline = self.span("listen.deadline", written, millis(100), millis(1)..=secs(10));
+        let deadline = self.span("listen.deadline", raw.deadline);
         let state_dir = self.state_dir(raw);
         let store = self.store(raw.store, state_dir.as_ref().and_then(StateDir::path));
-        let written = raw.store.idempotency_ttl.as_ref();
-        let idempotency_ttl =
-            self.span("store.idempotency_ttl", written, secs(3_600), secs(1)..=secs(86_400));
+        let idempotency_ttl = self.span("store.idempotency_ttl", &raw.store.idempotency_ttl);
         let is_on_redis = matches!(store, Some(StoreBackend::Redis(_)));
         if is_on_redis && raw.cluster.is_none() && !raw.allows_public_secret {
             let url = raw.store.url.as_ref().or(raw.store.url_file.as_ref());
@@ -185,12 +186,4 @@ impl Resolver<'_> {
 /// Parses an optional setting. The outer `None` means that it is invalid.
 fn optional<W, T>(written: &Option<W>, read: impl FnOnce(&W) -> Option<T>) -> Option<Option<T>> {
     written.as_ref().map_or(Some(None), |written| read(written).map(Some))
-}
-
-const fn millis(millis: u64) -> Micros {
-    Micros::from_millis(millis)
-}
-
-const fn secs(secs: u64) -> Micros {
-    Micros::from_secs(secs)
 }

@@ -3,20 +3,18 @@
 use std::{ops::Range, path::Path};
 
 use rustls::pki_types::ServerName;
-use tidegate_core::{store_guard::breaker::BreakerSettings, time::Micros};
+use tidegate_core::store_guard::breaker::BreakerSettings;
 use tidegate_store::RedisUrl;
 use tidegate_system::clock;
 use toml::Spanned;
 
-use super::{Resolver, millis, optional, secs};
+use super::{Resolver, optional};
 use crate::config::{
     ConfigProblem, MemoryStoreConfig, RedisConfig, RedisTls, SNAPSHOT_FILE, SnapshotConfig,
     StoreBackend,
     raw::{self, SpannedText},
 };
 
-const MAX_RECORDS: usize = 4_000_000;
-const NAMESPACE: &str = "tidegate";
 const MAX_NAMESPACE_CHARS: usize = 32;
 
 impl Resolver<'_> {
@@ -64,10 +62,8 @@ impl Resolver<'_> {
         for (field, location) in redis_only.into_iter().filter(|(_, location)| location.is_some()) {
             self.problems.push(ConfigProblem::at(self.text, location, field, wrong));
         }
-        let records = raw.max_records.as_ref();
-        let every = raw.snapshot_interval.as_ref();
-        let records = self.number("store.max_records", records, MAX_RECORDS, 64..=100_000_000);
-        let every = self.span("store.snapshot_interval", every, secs(10), secs(1)..=secs(3_600));
+        let records = self.number("store.max_records", &raw.max_records);
+        let every = self.span("store.snapshot_interval", &raw.snapshot_interval);
         let path = optional(&raw.snapshot, |path| self.path("store.snapshot", path))?;
         let path = path.or_else(|| Some(state_dir?.join(SNAPSHOT_FILE)));
         if let (None, Some(every)) = (&path, &raw.snapshot_interval) {
@@ -106,46 +102,37 @@ impl Resolver<'_> {
         };
         let url = url.and_then(|url| self.with_password_files(raw, url));
         let tls = self.redis_tls(raw, url.as_ref());
-        let timeout = raw.timeout.as_ref();
-        let timeout = self.span("store.timeout", timeout, millis(30), millis(1)..=secs(5));
-        let namespace = match &raw.namespace {
-            Some(text) => self.namespace(text),
-            None => Some(NAMESPACE.into()),
-        };
-        let max_calls = self.number("store.max_calls", raw.max_calls.as_ref(), 8_192, 1..=65_536);
+        let timeout = self.span("store.timeout", &raw.timeout);
+        let namespace = self.namespace(&self.text("store.namespace", &raw.namespace));
+        let max_calls = self.number("store.max_calls", &raw.max_calls);
         if let Some(number) = &raw.max_records {
             let message = "Redis has no such setting: leave it out, or write kind = \"memory\"";
             self.reject::<()>("store.max_records", number, message);
         }
-        let breaker = optional(&raw.breaker, |table| self.breaker(table.get_ref()));
+        let breaker = self
+            .breaker(raw.breaker.as_ref().map_or(&raw::BreakerTable::default(), Spanned::get_ref));
         Some(RedisConfig {
             url: url?,
             tls: tls?,
             timeout: timeout?,
             namespace: namespace?,
             max_calls: max_calls?,
-            allow_volatile: raw.allow_volatile.as_ref().is_some_and(|flag| *flag.get_ref()),
-            breaker: breaker?.unwrap_or_default(),
+            allow_volatile: self
+                .flag("store.allow_volatile", raw.allow_volatile.clone().map(Spanned::into_inner)),
+            breaker: breaker?,
         })
     }
 
     fn breaker(&mut self, raw: &raw::BreakerTable) -> Option<BreakerSettings> {
-        let defaults = BreakerSettings::default();
-        let p95 = match raw.p95.as_ref() {
-            None => Some(defaults.p95),
+        let p95 = match &raw.p95 {
             Some(text) if text.get_ref() == "off" => Some(None),
-            written => self
-                .span("store.breaker.p95", written, Micros::ZERO, millis(1)..=secs(5))
-                .map(|bound| Some(clock::span(bound))),
+            written => {
+                self.span("store.breaker.p95", written).map(|bound| Some(clock::span(bound)))
+            }
         };
-        let written = raw.consecutive_failures.as_ref();
-        let consecutive_failures = self.number(
-            "store.breaker.consecutive_failures",
-            written,
-            defaults.consecutive_failures,
-            1..=1_000_000,
-        );
-        Some(BreakerSettings { p95: p95?, consecutive_failures: consecutive_failures?, ..defaults })
+        let consecutive_failures =
+            self.number("store.breaker.consecutive_failures", &raw.consecutive_failures)?;
+        Some(BreakerSettings { p95: p95?, consecutive_failures, ..BreakerSettings::default() })
     }
 
     /// Resolves the TLS settings. If the URL is invalid, they are validated as though it used TLS.

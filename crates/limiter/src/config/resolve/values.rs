@@ -1,7 +1,8 @@
 //! Single values: addresses, durations, paths.
 
-use std::{fmt, net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
+use serde::de::DeserializeOwned;
 use tidegate_core::time::Micros;
 use tidegate_system::clock::duration;
 use toml::Spanned;
@@ -27,40 +28,70 @@ impl Resolver<'_> {
         self.taken(field, text, text.get_ref().parse().map_err(|_| WANTED))
     }
 
-    /// A duration within a range.
-    pub fn span(
-        &mut self,
-        field: &str,
-        text: Option<&SpannedText>,
-        default: Micros,
-        range: RangeInclusive<Micros>,
-    ) -> Option<Duration> {
-        let Some(text) = text else { return Some(duration(default)) };
-        let span = self.taken(field, text, text.get_ref().parse())?;
-        if !range.contains(&span) {
-            let [min, max] = [*range.start(), *range.end()].map(as_setting);
-            let message = format_args!("{:?} is not within {min} to {max}", text.get_ref());
-            return self.reject(field, text, message);
+    /// The text of a setting, or else its declared default.
+    pub fn text(&self, field: &str, written: &Option<SpannedText>) -> SpannedText {
+        written.clone().unwrap_or_else(|| Spanned::new(0..0, self.declared(field, "default")))
+    }
+
+    /// A switch, or else its declared default.
+    pub fn flag(&self, field: &str, written: Option<bool>) -> bool {
+        written.unwrap_or_else(|| self.declared(field, "default"))
+    }
+
+    /// A duration within its declared range.
+    pub fn span(&mut self, field: &str, written: &Option<SpannedText>) -> Option<Duration> {
+        let text = self.text(field, written);
+        let span: Micros = self.taken(field, &text, text.get_ref().parse())?;
+
+        let [min, max]: [String; 2] = self.declared(field, "range");
+        let is_within = min.parse().is_ok_and(|min: Micros| min <= span)
+            && max.parse().is_ok_and(|max: Micros| span <= max);
+        if !is_within {
+            return self.reject(
+                field,
+                &text,
+                format_args!("{:?} is not within {min} to {max}", text.get_ref()),
+            );
         }
         Some(duration(span))
     }
 
-    /// A whole number within a range.
-    pub fn number<T: TryFrom<u64> + fmt::Display + PartialOrd + Copy>(
+    /// A whole number within its declared range.
+    pub fn number<T: TryFrom<i128>>(
         &mut self,
         field: &str,
-        written: Option<&Spanned<u64>>,
-        default: T,
-        range: RangeInclusive<T>,
+        written: &Option<Spanned<impl Into<i128> + Copy>>,
     ) -> Option<T> {
-        let Some(written) = written else { return Some(default) };
-        let number = *written.get_ref();
-        let taken = T::try_from(number).ok().filter(|number| range.contains(number));
+        let written = written.as_ref().map_or_else(
+            || Spanned::new(0..0, self.declared(field, "default")),
+            |written| Spanned::new(written.span(), (*written.get_ref()).into()),
+        );
+        let number: i128 = *written.get_ref();
+
+        let [min, max]: [i128; 2] = ["minimum", "maximum"].map(|end| self.declared(field, end));
+        let taken = T::try_from(number).ok().filter(|_| (min..=max).contains(&number));
         taken.or_else(|| {
-            let (min, max) = (range.start(), range.end());
-            let message = format_args!("{number} is not within {min} to {max}");
-            self.reject(field, written, message)
+            self.reject(field, &written, format_args!("{number} is not within {min} to {max}"))
         })
+    }
+
+    /// Whether a setting has the `wanted` one of its declared choices.
+    pub fn is_choice(
+        &mut self,
+        field: &str,
+        written: &Option<SpannedText>,
+        wanted: &str,
+    ) -> Option<bool> {
+        let words: Vec<Option<String>> = self.declared(field, "enum");
+        let choices: Vec<_> =
+            words.iter().flatten().map(|word| (word.as_str(), word == wanted)).collect();
+        let is_default = self.declarations.get(field)["default"] == wanted;
+        written.as_ref().map_or(Some(is_default), |text| self.word(field, text, &choices))
+    }
+
+    fn declared<T: DeserializeOwned>(&self, field: &str, keyword: &str) -> T {
+        let value = T::deserialize(&self.declarations.get(field)[keyword]);
+        value.unwrap_or_else(|error| panic!("the setting {field} declares no {keyword}: {error}"))
     }
 
     /// Parses a keyword from `choices`.
@@ -83,15 +114,5 @@ impl Resolver<'_> {
             return self.reject(field, text, "is empty: write the path of a file");
         }
         Some(self.directory.join(text.get_ref()))
-    }
-}
-
-/// Formats a duration in the largest unit that divides it evenly.
-fn as_setting(time: Micros) -> String {
-    const UNITS: [(u64, &str); 3] = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let millis = time.as_millis();
-    match UNITS.iter().find(|(unit, _)| millis.is_multiple_of(*unit) && millis > 0) {
-        Some((unit, name)) => format!("{}{name}", millis / unit),
-        None => format!("{millis}ms"),
     }
 }

@@ -90,17 +90,17 @@ impl Limiter {
                     Store::Memory(store) => inner.call_memory(store, check, &command, pending),
                     Store::Redis(_) => {
                         match Box::pin(redis.run(self, check, command, pending)).await {
-                            Progress::Next(call) => call,
+                            CheckStep::Next(call) => call,
                             // The deadline has passed, so `on_store_failure` has decided. The reply is reconciled later.
-                            Progress::Done(fallback) => return fallback,
+                            CheckStep::Done(fallback) => return fallback,
                         }
                     }
                 };
 
                 // Complete: the reply, or the store's failure, becomes a decision. A wrong clock takes a second call.
                 match self.complete_check(check, call) {
-                    Progress::Next(retry) => (command, pending) = retry,
-                    Progress::Done(result) => return result,
+                    CheckStep::Next(retry) => (command, pending) = retry,
+                    CheckStep::Done(result) => return result,
                 }
             }
         };
@@ -127,23 +127,23 @@ impl Limiter {
         &self,
         check: &IncomingCheck<'_>,
         call: EndedCall,
-    ) -> Progress<(StoreCommand, PendingCheck)> {
+    ) -> CheckStep<(StoreCommand, PendingCheck)> {
         let complete = |call: EndedCall| {
             let store_error = call.error();
             match self.0.complete_call(call) {
                 Completion::Decided(decision) => {
-                    Progress::Done(Ok(Outcome { decision, store_error }))
+                    CheckStep::Done(Ok(Outcome { decision, store_error }))
                 }
-                Completion::Retry(command, pending) => Progress::Next((command, pending)),
+                Completion::Retry(command, pending) => CheckStep::Next((command, pending)),
                 Completion::IdempotencyMismatch => {
-                    Progress::Done(Err(CheckError::IdempotencyMismatch))
+                    CheckStep::Done(Err(CheckError::IdempotencyMismatch))
                 }
             }
         };
         catch_unwind(AssertUnwindSafe(|| complete(call))).unwrap_or_else(|_| {
             match self.replace_broken_call(check, None) {
-                Progress::Next(call) => complete(call),
-                Progress::Done(result) => Progress::Done(result),
+                CheckStep::Next(call) => complete(call),
+                CheckStep::Done(result) => CheckStep::Done(result),
             }
         })
     }
@@ -261,7 +261,7 @@ pub(super) enum Waiting {
 }
 
 /// The result of one step of a check.
-pub(super) enum Progress<T> {
+pub(super) enum CheckStep<T> {
     /// The input of the next step.
     Next(T),
     /// The check has ended.

@@ -19,7 +19,7 @@ use tidegate_core::{
     ids::{RegionNumber, Secret},
     policy::{Attributes, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
-    store_guard::{CallTerms, Deadline, Flow, KnownCallers},
+    store_guard::{CallTerms, Deadline, Flow, KnownCallers, StoreFailure},
     time::{Micros, MonoTime},
 };
 use tidegate_store::{CallStatus, Store, StoreError, ThrottledLog};
@@ -397,6 +397,9 @@ impl LimiterInner {
     }
 
     fn record_failure(&self, failure: &StoreError) {
+        if failure.kind == StoreFailure::Overload {
+            self.turnstile.handle_overload();
+        }
         self.metrics.store_failed(failure.kind);
         self.failure_log.record(self.clock.now(), failure);
     }

@@ -19,7 +19,7 @@ use tracing::error;
 
 use super::{
     Limiter, LimiterInner,
-    check::{EndedCall, IncomingCheck, Outcome, Progress, without_call},
+    check::{CheckStep, EndedCall, IncomingCheck, Outcome, without_call},
     coalesce::{self, CoalesceRole, PolicyVersion},
     late::{CallEnd, Handback},
     uncancellable::Uncancellable,
@@ -50,13 +50,13 @@ impl RedisCall {
         check: &IncomingCheck<'_>,
         command: StoreCommand,
         mut pending: PendingCheck,
-    ) -> Progress<EndedCall> {
+    ) -> CheckStep<EndedCall> {
         let inner = &limiter.0;
         let classify = || inner.known_callers.classify(&command);
         let shared = || check.pipeline.map_or_else(classify, |flow| *flow.get_or_init(classify));
         let flow = *self.flow.get_or_insert_with(shared);
         if check.shed.is_some_and(|shed| shed.lock().contains(&flow)) {
-            return Progress::Next(inner.fail(pending, StoreFailure::Overload.into()));
+            return CheckStep::Next(inner.fail(pending, StoreFailure::Overload.into()));
         }
 
         let deadline = inner.deadline_from(check.now, check.deadline);
@@ -80,7 +80,7 @@ impl RedisCall {
             Ok(Some(CallEnd::Ended(handback)))
                 if !handback.is_decided() && limiter.may_be_retried(check) =>
             {
-                return Progress::Done(limiter.decide_at_deadline(check, &race, key_ttl));
+                return CheckStep::Done(limiter.decide_at_deadline(check, &race, key_ttl));
             }
             Ok(Some(CallEnd::Ended(handback))) => {
                 let call = handback.take();
@@ -89,11 +89,11 @@ impl RedisCall {
                 if let Some(shed) = check.shed.filter(|_| is_shed) {
                     shed.lock().push(flow);
                 }
-                return Progress::Next(call);
+                return CheckStep::Next(call);
             }
             // The store's timer has fired.
             Ok(Some(CallEnd::TimedOut(guard))) => Some(guard),
-            // This timer has fired first, as it does while the call is queued.
+            // This timer has fired first, as it does while the check waits for a shared call.
             Err(_) => {
                 inner.metrics.store_failed(StoreFailure::Timeout);
                 None
@@ -101,7 +101,7 @@ impl RedisCall {
             // The call has panicked, and lost the pending check.
             Ok(None) => return limiter.replace_broken_call(check, key_ttl),
         };
-        Progress::Done(limiter.decide_at_deadline(check, &race, key_ttl))
+        CheckStep::Done(limiter.decide_at_deadline(check, &race, key_ttl))
     }
 
     /// Finds out whether a command is sent alone, or with other checks of the same records.
@@ -154,7 +154,7 @@ impl Limiter {
     ) -> Result<Outcome, CheckError> {
         let inner = &self.0;
         match self.plan_again(check, key_ttl) {
-            Progress::Next(mut pending) => {
+            CheckStep::Next(mut pending) => {
                 inner.refuse_unknown_callers(&mut pending);
                 let decision = inner.engine.decide_early(inner.clock.now(), &pending, race);
                 let decision = decision.expect("nothing completes a check while its client waits");
@@ -162,7 +162,7 @@ impl Limiter {
                 Ok(Outcome { decision, store_error: Some(StoreFailure::Timeout.into()) })
             }
             // The policies have changed meanwhile, or the node has a decision for this request by now.
-            Progress::Done(result) => {
+            CheckStep::Done(result) => {
                 race.claim(result.as_ref().is_ok_and(|outcome| outcome.decision.allowed));
                 result
             }
@@ -175,12 +175,12 @@ impl Limiter {
         &self,
         check: &IncomingCheck<'_>,
         key_ttl: Option<Micros>,
-    ) -> Progress<EndedCall> {
+    ) -> CheckStep<EndedCall> {
         error!("a check failed unexpectedly; falling back to on_store_failure");
         let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
         match self.plan_again(check, key_ttl) {
-            Progress::Next(pending) => Progress::Next(self.0.fail(pending, error)),
-            Progress::Done(result) => Progress::Done(result),
+            CheckStep::Next(pending) => CheckStep::Next(self.0.fail(pending, error)),
+            CheckStep::Done(result) => CheckStep::Done(result),
         }
     }
 
@@ -190,7 +190,7 @@ impl Limiter {
         &self,
         check: &IncomingCheck<'_>,
         key_ttl: Option<Micros>,
-    ) -> Progress<PendingCheck> {
+    ) -> CheckStep<PendingCheck> {
         let IncomingCheck { subjects, purpose, options, .. } = *check;
         let (secret, now) = (self.hash_key(), self.0.clock.now());
         let find = |options| CheckLimits::find(&self.policies(), &secret, subjects, options);
@@ -205,17 +205,17 @@ impl Limiter {
         });
         let limits = match limits {
             Ok(limits) => limits,
-            Err(error) => return Progress::Done(Err(error.into())),
+            Err(error) => return CheckStep::Done(Err(error.into())),
         };
 
         let plan = self.0.engine.plan(limits, &secret, now, subjects, purpose, options);
         let CheckPlan::Send(mut command, mut pending) = plan else {
-            return Progress::Done(without_call(plan));
+            return CheckStep::Done(without_call(plan));
         };
         if let Some(ttl) = key_ttl {
             pending.shorten_key(&mut command, ttl);
         }
-        Progress::Next(pending)
+        CheckStep::Next(pending)
     }
 }
 

@@ -197,7 +197,7 @@ impl Importer<'_> {
         summary: &mut Summary,
     ) -> Result<Spool, CliError> {
         let mut pending = Spool::default();
-        let mut progress = output::Progress::new();
+        let mut progress = output::Spinner::new();
 
         let mut batches = self.send_all(lines, skipped, Pass::Write)?;
         while let Some((batch, outcomes)) = batches.try_next().await? {

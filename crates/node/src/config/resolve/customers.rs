@@ -10,23 +10,14 @@ pub(super) fn read_customers(
     resolver: &mut Resolver<'_>,
     table: &CustomersTable,
 ) -> Option<CustomersConfig> {
-    let by = match &table.by {
-        Some(text) => match name_error(text.get_ref()) {
-            Some(error) => resolver.reject("customers.by", text, error),
-            None => Some(text.get_ref().clone()),
-        },
-        None => Some("api_key".into()),
+    let by = resolver.text("customers.by", &table.by);
+    let by = match name_error(by.get_ref()) {
+        Some(error) => resolver.reject("customers.by", &by, error),
+        None => Some(by.into_inner()),
     };
-    let is_hashed = match &table.hash {
-        Some(text) => resolver.word("customers.hash", text, &[("sha256", true)]),
-        None => Some(false),
-    };
-    let allows_unknown_keys = match &table.unknown_keys {
-        Some(text) => {
-            resolver.word("customers.unknown_keys", text, &[("deny", false), ("allow", true)])
-        }
-        None => Some(false),
-    };
+    let is_hashed = resolver.is_choice("customers.hash", &table.hash, "sha256");
+    let allows_unknown_keys =
+        resolver.is_choice("customers.unknown_keys", &table.unknown_keys, "allow");
     let source = match table.source.get_ref().split_once(':') {
         Some(("file", path)) if !path.is_empty() => read_file(resolver, table, path),
         #[cfg(feature = "postgres")]

@@ -8,7 +8,6 @@ use crate::config::{EnvoyConfig, raw::EnvoyTable};
 
 /// Invalid settings are recorded as errors and replaced with their defaults.
 pub(super) fn read_envoy(resolver: &mut Resolver<'_>, raw: &EnvoyTable) -> EnvoyConfig {
-    let default = EnvoyConfig::default();
     let dir = raw.descriptors.as_ref().and_then(|path| resolver.path("envoy.descriptors", path));
     let headers = raw.headers.as_ref().and_then(|names| {
         let [limit, remaining, reset] =
@@ -22,20 +21,21 @@ pub(super) fn read_envoy(resolver: &mut Resolver<'_>, raw: &EnvoyTable) -> Envoy
             });
         Some([limit?, remaining?, reset?])
     });
-    let domains = raw
+    let domains: Vec<_> = raw
         .domain
         .iter()
-        .filter_map(|(name, table)| Some((name.clone(), read_domain(resolver, name, table)?)));
+        .filter_map(|(name, table)| Some((name.clone(), read_domain(resolver, name, table)?)))
+        .collect();
     EnvoyConfig {
         settings: DescriptorSettings {
-            merge_domains: raw.merge_domains.unwrap_or(default.settings.merge_domains),
-            count_denied: raw.count_denied.unwrap_or(default.settings.count_denied),
-            shadow: raw.shadow.unwrap_or(default.settings.shadow),
-            domains: domains.collect(),
+            merge_domains: resolver.flag("envoy.merge_domains", raw.merge_domains),
+            count_denied: resolver.flag("envoy.count_denied", raw.count_denied),
+            shadow: resolver.flag("envoy.shadow", raw.shadow),
+            domains: domains.into_iter().collect(),
         },
         dir,
         headers,
-        ..default
+        ..EnvoyConfig::default()
     }
 }
 

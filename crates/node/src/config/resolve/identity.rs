@@ -26,12 +26,8 @@ pub(super) fn read_identity(
 ) -> Option<IdentityConfig> {
     let default = IdentityConfig::default();
     let trusted_proxies = read_trusted_proxies(resolver, &raw.trusted_proxies);
-    let written = raw.ipv6_prefix.as_ref();
-    let ipv6_prefix =
-        resolver.number("identity.ipv6_prefix", written, default.ipv6_prefix, 1..=128);
-    let written = raw.deny_status.as_ref();
-    let usual = default.deny_status.as_u16();
-    let deny_status = resolver.number("identity.deny_status", written, usual, 400..=499);
+    let ipv6_prefix = resolver.number("identity.ipv6_prefix", &raw.ipv6_prefix);
+    let deny_status = resolver.number("identity.deny_status", &raw.deny_status);
 
     let claims = match &raw.jwt {
         Some(jwt) => super::jwt::read_claims(resolver, jwt.get_ref()),
@@ -98,8 +94,8 @@ pub(super) fn read_identity(
         ipv6_prefix: ipv6_prefix?,
         route_header,
         method_header,
-        ignore_case: raw.ignore_case.unwrap_or(default.ignore_case),
-        decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
+        ignore_case: resolver.flag("identity.ignore_case", raw.ignore_case),
+        decode_slashes: resolver.flag("identity.decode_slashes", raw.decode_slashes),
         deny_status: StatusCode::from_u16(deny_status?).ok()?,
         headers,
         trusted_attributes: raw.trusted_attributes.clone(),

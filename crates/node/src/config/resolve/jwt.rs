@@ -10,9 +10,6 @@ use crate::{
     jwt_algorithm::algorithm_named,
 };
 
-/// The default token header.
-const HEADER: &str = "Authorization";
-
 /// The attributes that come from a token: `user` from `sub`, unless the file names others.
 pub(super) fn read_claims(
     resolver: &mut Resolver<'_>,
@@ -45,7 +42,9 @@ pub(super) fn read_jwt(
 ) -> Option<JwtConfig> {
     let table = raw.get_ref();
     let location = raw.span();
-    let usual = Spanned::new(location.clone(), HEADER.to_owned());
+    // A conflict of the default header is reported at the table.
+    let usual =
+        Spanned::new(location.clone(), resolver.text("identity.jwt.header", &None).into_inner());
     let header = table.header.as_ref().unwrap_or(&usual);
     let header = super::identity::read_header(
         resolver,

@@ -1,19 +1,14 @@
 //! Validates `[listen]`: addresses, TLS and tokens.
 
-use std::{net::SocketAddr, ops::RangeInclusive};
+use std::net::SocketAddr;
 
-use tidegate_core::{policy::IpNetwork, time::Micros};
+use tidegate_core::policy::IpNetwork;
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use tidegate_listener::{ListenAddress, ListenTls, UNIX_PEER};
 use tidegate_system::secret::BearerToken;
 
 use crate::config::raw;
 
-pub(super) const DRAIN: Micros = Micros::from_secs(5);
-pub(super) const DRAIN_RANGE: RangeInclusive<Micros> = Micros::ZERO..=Micros::from_secs(600);
-pub(super) const AGE: Micros = Micros::from_secs(300);
-pub(super) const AGE_RANGE: RangeInclusive<Micros> =
-    Micros::from_secs(1)..=Micros::from_secs(86_400);
 /// The prefix of a Unix socket path, and the socket's name in `identity.trusted_proxies`.
 const UNIX: &str = "unix:";
 

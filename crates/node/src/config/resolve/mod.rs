@@ -1,12 +1,8 @@
 //! Resolves a parsed file into node settings, reporting every validation error.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::Path,
-};
+use std::path::Path;
 
 use tidegate_limiter::config::{ConfigError, Resolver};
-use tidegate_listener::ListenAddress;
 use toml::Spanned;
 
 use super::{EnvoyConfig, ListenConfig, NodeConfig, raw};
@@ -21,18 +17,13 @@ mod policies;
 #[cfg(feature = "webhooks")]
 mod webhook;
 
-const HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
-const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
-const CONNECTIONS: usize = 10_000;
-const MAX_CONNECTIONS: usize = 1_000_000;
-
 /// Checks a configuration as a whole. Paths in it are relative to `directory`.
 pub(super) fn config(
     raw: &raw::ConfigFile,
     text: &str,
     directory: &Path,
 ) -> Result<NodeConfig, ConfigError> {
-    Resolver::run(text, directory, |resolver| node(resolver, raw))
+    Resolver::run::<raw::ConfigFile, _>(text, directory, |resolver| node(resolver, raw))
 }
 
 fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig> {
@@ -80,20 +71,12 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
 }
 
 fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<ListenConfig> {
-    let http = match &raw.http {
-        Some(text) => listen::read_http_address(resolver, text),
-        None => Some(ListenAddress::Tcp(HTTP)),
-    };
-    let admin = match &raw.admin {
-        Some(text) => resolver.address("listen.admin", text),
-        None => Some(ADMIN),
-    };
+    let http = listen::read_http_address(resolver, &resolver.text("listen.http", &raw.http));
+    let admin = resolver.address("listen.admin", &resolver.text("listen.admin", &raw.admin));
     let grpc = listen::read_grpc_address(resolver, raw, http.as_ref(), admin);
-    let age = raw.grpc_connection_age.as_ref();
-    let age = resolver.span("listen.grpc_connection_age", age, listen::AGE, listen::AGE_RANGE);
-    let max_connections = read_max_connections(resolver, raw);
-    let drain = raw.drain.as_ref();
-    let drain = resolver.span("listen.drain", drain, listen::DRAIN, listen::DRAIN_RANGE);
+    let age = resolver.span("listen.grpc_connection_age", &raw.grpc_connection_age);
+    let max_connections = resolver.number("listen.max_connections", &raw.max_connections);
+    let drain = resolver.span("listen.drain", &raw.drain);
     let tls = listen::read_listen_tls(resolver, raw);
     let token = listen::read_token(resolver, "listen.token_file", raw.token_file.as_ref());
     let check_token =
@@ -125,23 +108,14 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
         grpc_connection_age: age?,
         admin,
         max_connections: max_connections?,
-        health: raw.health.unwrap_or(false),
+        health: resolver.flag("listen.health", raw.health),
         drain: drain?,
         tls: tls?,
         token: token?,
         check_token: check_token?,
-        trusted_network: raw.trusted_network.unwrap_or(false),
+        trusted_network: resolver.flag("listen.trusted_network", raw.trusted_network),
         ratelimit_http: None,
         admin_token: admin_token?,
         read_token: read_token?,
-    })
-}
-
-fn read_max_connections(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<usize> {
-    let Some(written) = &raw.max_connections else { return Some(CONNECTIONS) };
-    let max = usize::try_from(*written.get_ref()).ok();
-    max.filter(|max| (1..=MAX_CONNECTIONS).contains(max)).or_else(|| {
-        let message = format_args!("{} is not within 1 to {MAX_CONNECTIONS}", written.get_ref());
-        resolver.reject("listen.max_connections", written, message)
     })
 }

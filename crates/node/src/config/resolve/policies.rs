@@ -1,10 +1,10 @@
 //! The source of policies, and the canary.
 
-use std::{ops::RangeInclusive, path::PathBuf};
+use std::path::PathBuf;
 
 use axum::http::uri::Authority;
 use percent_encoding::percent_decode_str;
-use tidegate_core::{policy::parse_percent, time::Micros};
+use tidegate_core::policy::parse_percent;
 use tidegate_limiter::config::{LimiterConfig, Resolver, raw::SpannedText};
 use tidegate_system::client_tls::ClientTls;
 use toml::Spanned;
@@ -14,12 +14,6 @@ use crate::config::{
     policies::SourceUrlError,
     raw::{CanaryTable, PoliciesSetting, PoliciesTable},
 };
-
-/// 5 %, in millionths.
-const FIVE_PERCENT: u32 = 50_000;
-const STEP_DURATION: Micros = Micros::from_secs(600);
-const STEP_DURATION_RANGE: RangeInclusive<Micros> =
-    Micros::from_secs(1)..=Micros::from_secs(86_400);
 
 pub(super) fn read_policies(
     resolver: &mut Resolver<'_>,
@@ -75,8 +69,8 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("etcds", rest)) => etcd(rest, Some(tls)),
         #[cfg(feature = "postgres")]
         Some(("postgres" | "postgresql", _)) => {
-            let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
-            let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
+            let base =
+                resolver.path("policies.base", &resolver.text("policies.base", &table.base))?;
             let options = read_postgres_options(
                 resolver,
                 "policies",
@@ -167,24 +161,14 @@ pub(super) fn read_source_tls(
 }
 
 fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<CanaryConfig> {
-    let mut percent = |field, text: &Option<SpannedText>| {
-        text.as_ref().map_or(Some(FIVE_PERCENT), |text| {
-            resolver.taken(field, text, parse_percent(text.get_ref()))
-        })
+    let mut percent = |field, written| {
+        let text = resolver.text(field, written);
+        resolver.taken(field, &text, parse_percent(text.get_ref()))
     };
     let share = percent("policies.canary.share", &table.share);
     let increase = percent("policies.canary.max_denied_increase", &table.max_denied_increase);
-    let step_duration = resolver.span(
-        "policies.canary.step_duration",
-        table.step_duration.as_ref(),
-        STEP_DURATION,
-        STEP_DURATION_RANGE,
-    );
-    let choices = [("automatic", false), ("manual", true)];
-    let is_manual = table
-        .start
-        .as_ref()
-        .map_or(Some(false), |text| resolver.word("policies.canary.start", text, &choices));
+    let step_duration = resolver.span("policies.canary.step_duration", &table.step_duration);
+    let is_manual = resolver.is_choice("policies.canary.start", &table.start, "manual");
     Some(CanaryConfig {
         share: share?,
         step_duration: step_duration?,

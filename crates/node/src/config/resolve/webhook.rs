@@ -1,19 +1,14 @@
 //! Validates `[webhook]` and `[notify]`.
 
 use axum::http::Uri;
-use tidegate_core::time::Micros;
 use tidegate_limiter::config::{Resolver, StoreBackend, raw::SpannedText};
-use tidegate_webhook::{
-    MAX_WEBHOOK_BYTES, NotifyConfig, SenderConfig, SignatureScheme, WebhookConfig,
-};
+use tidegate_webhook::{NotifyConfig, SenderConfig, SignatureScheme, WebhookConfig};
 use toml::Spanned;
 
 use crate::config::raw::{NotifyTable, SenderTable, WebhookTable};
 
 const MAX_SENDERS: usize = 100;
 const MAX_NAME_BYTES: usize = 64;
-const SECOND: Micros = Micros::from_secs(1);
-const DAY: Micros = Micros::from_secs(86_400);
 
 pub(super) fn read_webhook(
     resolver: &mut Resolver<'_>,
@@ -37,36 +32,29 @@ pub(super) fn read_webhook(
     let senders: Vec<_> =
         raw.sender.iter().map(|(name, sender)| read_sender(resolver, name, sender)).collect();
     let listen = resolver.address("webhook.listen", &raw.listen);
-    let written = raw.max_body_bytes.as_ref();
-    let max_body_bytes =
-        resolver.number("webhook.max_body_bytes", written, 1 << 20, 1_024..=MAX_WEBHOOK_BYTES);
-    let max_queue_length = resolver.number(
-        "webhook.max_queue_length",
-        raw.max_queue_length.as_ref(),
-        100_000,
-        1..=100_000_000,
-    );
+    let max_body_bytes = resolver.number("webhook.max_body_bytes", &raw.max_body_bytes);
+    let max_queue_length = resolver.number("webhook.max_queue_length", &raw.max_queue_length);
+    let max_queue_bytes = resolver.number("webhook.max_queue_bytes", &raw.max_queue_bytes);
     // The largest delivery must fit, with its headers.
-    let min = 2 * max_body_bytes.unwrap_or(0) as u64;
-    let written = raw.max_queue_bytes.as_ref();
-    let max_queue_bytes =
-        resolver.number("webhook.max_queue_bytes", written, 256 << 20, min..=1 << 40);
-    let max_attempts =
-        resolver.number("webhook.max_attempts", raw.max_attempts.as_ref(), 8, 1..=1_000);
-    let choices = [("reject", false), ("drop-oldest", true)];
-    let drops_oldest = raw
-        .when_full
+    let min = 2 * max_body_bytes.unwrap_or(0_usize) as u64;
+    if let Some(written) = raw
+        .max_queue_bytes
         .as_ref()
-        .map_or(Some(false), |text| resolver.word("webhook.when_full", text, &choices));
+        .filter(|_| max_queue_bytes.is_some_and(|bytes: u64| bytes < min))
+    {
+        resolver.reject::<()>(
+            "webhook.max_queue_bytes",
+            written,
+            format_args!("must be at least {min}, which is twice webhook.max_body_bytes"),
+        );
+    }
+    let max_attempts = resolver.number("webhook.max_attempts", &raw.max_attempts);
+    let drops_oldest = resolver.is_choice("webhook.when_full", &raw.when_full, "drop-oldest");
 
-    let long = SECOND..=DAY.times(90);
-    let short = Micros::from_millis(10)..=SECOND.times(3_600);
-    let max_age = resolver.span("webhook.max_age", raw.max_age.as_ref(), DAY.times(3), long);
-    let timeout =
-        resolver.span("webhook.timeout", raw.timeout.as_ref(), SECOND.times(10), short.clone());
-    let backoff = resolver.span("webhook.backoff", raw.backoff.as_ref(), SECOND, short.clone());
-    let max_backoff =
-        resolver.span("webhook.max_backoff", raw.max_backoff.as_ref(), SECOND.times(60), short);
+    let max_age = resolver.span("webhook.max_age", &raw.max_age);
+    let timeout = resolver.span("webhook.timeout", &raw.timeout);
+    let backoff = resolver.span("webhook.backoff", &raw.backoff);
+    let max_backoff = resolver.span("webhook.max_backoff", &raw.max_backoff);
     Some(WebhookConfig {
         listen: listen?,
         senders: senders.into_iter().collect::<Option<_>>()?,
@@ -156,5 +144,12 @@ mod tests {
             let error = read(&EXAMPLE.replace(right, wrong)).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn the_largest_body_is_the_one_that_the_queue_can_carry() {
+        let schema = schemars::schema_for!(crate::config::raw::WebhookTable);
+        let maximum = &schema.as_value()["properties"]["max_body_bytes"]["maximum"];
+        assert_eq!(*maximum, tidegate_webhook::MAX_WEBHOOK_BYTES);
     }
 }
