@@ -32,7 +32,7 @@ x-volumes:
 
 # Persist the counts in an append-only file in /data. Setting `maxmemory` lets an alert fire before Redis is full.
 x-redis: &redis
-  image: redis:7.4
+  image: redis:8.8
   command: ["--appendonly", "yes", "--maxmemory", "256mb"]
   depends_on: *after-secrets # otherwise that job could take a new cluster's first files for usage
 
@@ -71,7 +71,7 @@ services:
 
   # A one-off job that generates the secrets. The node image has no shell, so this uses another image.
   make-secrets:
-    image: redis:7.4
+    image: redis:8.8
     entrypoint: ["sh", "/make-secrets"]
     network_mode: none
     volumes:
@@ -86,14 +86,14 @@ services:
       - redis-ap:/usage/redis-ap:ro
 
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.15.0
     networks: [wan]
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./compose/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
       - ./prometheus/alerts.yaml:/etc/prometheus/alerts.yaml:ro
   grafana:
-    image: grafana/grafana:12.0.0
+    image: grafana/grafana:13.2.3
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Admin

@@ -29,12 +29,12 @@ jobs:
       image: rust:1-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # The upgrade test builds release 0.5 from its commit.
           fetch-depth: 0
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
           package-manager-cache: false

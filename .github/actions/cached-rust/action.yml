@@ -15,7 +15,7 @@ runs:
         rustup toolchain install
         echo "version=$(rustc --version | cut -d ' ' -f 2)-$(rustc --print host-tuple)" >>"$GITHUB_OUTPUT"
         echo "home=${CARGO_HOME:-$HOME/.cargo}" >>"$GITHUB_OUTPUT"
-    - uses: actions/cache@v5
+    - uses: actions/cache@v6
       with:
         key: ${{ inputs.key }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
         path: |
