@@ -79,7 +79,7 @@ async fn a_retry_charges_only_what_its_first_attempt_has_not() {
 }
 
 #[tokio::test]
-async fn the_ids_of_past_seconds_are_read_only_once() {
+async fn each_listed_id_is_sent_to_a_node_only_once() {
     const LIST_BYTES: usize = 80_000;
     let cluster = start().await;
     let (node, redis) = (cluster.node("eu-0"), cluster.redis("eu"));
@@ -105,6 +105,13 @@ async fn the_ids_of_past_seconds_are_read_only_once() {
         sent.push(bytes_sent().await);
     }
     assert!(sent[0] > 3 * LIST_BYTES && sent[3] - sent[0] < LIST_BYTES, "{sent:?}");
+    assert_eq!(used(node, "k").await, 2);
+
+    // After a failover or a step of the clock, a list that was read before can have other IDs.
+    let replaced = [stem, &[b'a' + (letter - b'a' + 14) % 16]].concat();
+    let ids = [(3_u64 << 8).to_le_bytes().to_vec(), vec![b'y'; LIST_BYTES]].concat();
+    redis.command::<()>(&[b"SET".to_vec(), replaced, ids]).await.unwrap();
+    assert_eq!(send(node, "/v1/check", 3, Some("0"), body("k", 1)).await, 200);
     assert_eq!(used(node, "k").await, 2);
     cluster.stop().await;
 }

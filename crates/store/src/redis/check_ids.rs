@@ -2,6 +2,7 @@
 //!
 //! A script call appends all its IDs to one list, which costs far less than an idempotency record for each check.
 
+use redis::{Value, from_redis_value};
 use tidegate_core::{
     ids::Key,
     store::{CheckId, StoreShard},
@@ -10,19 +11,21 @@ use tidegate_core::{
 
 use super::{RedisStore, StoreError, scripts::ID_LISTS};
 
-/// A node's copy of one shard's lists. The list of a past second no longer changes, so it is read only once.
+/// A node's copy of one shard's lists. They only grow until they expire, so each ID is sent and sorted once.
 #[derive(Debug, Default)]
-pub struct CheckIdLists {
-    /// Each is sorted, and at its second modulo their number.
-    lists: [Vec<CheckId>; ID_LISTS as usize],
-    /// The oldest second whose copy may be incomplete.
-    open: u64,
+pub struct CheckIdLists([ListCopy; ID_LISTS as usize]);
+
+#[derive(Debug, Default)]
+struct ListCopy {
+    sorted: Vec<CheckId>,
+    /// The bytes of the list's last ID, which show whether Redis still has the same list.
+    last: Vec<u8>,
 }
 
 impl CheckIdLists {
-    /// Whether Redis had listed a check when the last [update](RedisStore::update_check_ids) began.
+    /// Whether Redis had listed a check at the last [update](RedisStore::update_check_ids).
     pub fn contains(&self, id: CheckId) -> bool {
-        self.lists.iter().any(|list| list.binary_search(&id).is_ok())
+        self.0.iter().any(|list| list.sorted.binary_search(&id).is_ok())
     }
 }
 
@@ -34,7 +37,7 @@ impl RedisStore {
         shards.all(|shard| shard == first).then_some(first)
     }
 
-    /// Brings a copy of a shard's lists up to date, in calls that keep Redis responsive.
+    /// Brings a copy of a shard's lists up to date.
     ///
     /// # Errors
     ///
@@ -44,32 +47,25 @@ impl RedisStore {
         shard: StoreShard,
         copy: &mut CheckIdLists,
     ) -> Result<(), StoreError> {
-        let mut wanted = copy.open;
-        let mut oldest_open = u64::MAX;
-        loop {
-            let arguments = ("read_check_ids", &self.shards[shard.index()].names.checks, wanted);
-            let (open, first, is_all, lists): (u64, u64, bool, Vec<Vec<u8>>) =
-                self.upkeep(Flow::Recovery, shard, &[], arguments).await?;
-            if open < copy.open {
-                // The clock was set back, so older lists are growing again.
-                (wanted, copy.open) = (open, open);
-                continue;
-            }
+        let known = copy.0.iter().map(|list| (size_of_val(&*list.sorted), list.last.clone()));
+        let arguments =
+            ("read_check_ids", &self.shards[shard.index()].names.checks, Vec::from_iter(known));
+        let news: Vec<Value> = self.upkeep(Flow::Recovery, shard, &[], arguments).await?;
 
-            wanted = first + lists.len() as u64;
-            for (second, bytes) in (first..).zip(lists) {
-                let list = &mut copy.lists[(second % ID_LISTS) as usize];
-                *list =
-                    bytes.as_chunks().0.iter().map(|id| CheckId(u64::from_le_bytes(*id))).collect();
-                list.sort_unstable();
+        for (list, news) in copy.0.iter_mut().zip(news) {
+            let (kept, bytes): (usize, Vec<u8>) =
+                from_redis_value(news).map_err(|error| StoreError::from_redis(&error.into()))?;
+            if kept == 0 {
+                *list = ListCopy::default();
             }
-
-            // A list that was open when an earlier call read it may have grown since.
-            oldest_open = oldest_open.min(open);
-            copy.open = oldest_open.min(wanted);
-            if is_all {
-                return Ok(());
+            let (ids, _) = bytes.as_chunks();
+            if let Some(last) = ids.last() {
+                list.last = last.to_vec();
+                list.sorted.extend(ids.iter().map(|id| CheckId(u64::from_le_bytes(*id))));
+                // Unlike the unstable sort, this one profits from the part that is sorted already.
+                list.sorted.sort();
             }
         }
+        Ok(())
     }
 }

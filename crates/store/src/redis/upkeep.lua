@@ -172,22 +172,22 @@ function operations.read_parts(count, cursor, wanted, are_listed, limit)
   return reply
 end
 
--- Reads about 64 kB of the lists of check IDs, from that of the second `first` on. Returns the oldest second that may
--- still get IDs, the second of the first list, whether they are all, and the lists. Fails if the step cannot write them.
-function operations.read_check_ids(stem, first)
+-- Returns what the node lacks of each list of check IDs: the length that it may keep, and the rest. For each list, it
+-- sends the length and the last ID of its copy. Fails if the step cannot write the lists.
+function operations.read_check_ids(stem, ...)
   -- The marker is a hash, so this shows the permission without writing.
   local refusal = redis.call('HLEN', marker) > 0 and redis.pcall('APPEND', marker, '')
   if refusal and not string.find(refusal.err, '^WRONGTYPE') then return refusal end
 
-  -- Both margins allow for a clock that is set back, as in a failover.
-  local open, last = math.floor((now - 250000) / 1000000), math.floor(now / 1000000) + 3
-  first = math.max(first, last - ID_LISTS + 1)
-  local lists, bytes = {}, 0
-  while first + #lists <= last and bytes < 65536 do
-    lists[#lists + 1] = redis.call('GET', stem .. string.char(FIRST_ID_LIST + (first + #lists) % ID_LISTS)) or ''
-    bytes = bytes + #lists[#lists]
+  local copies, news = {...}, {}
+  for i = 1, ID_LISTS do
+    local list = redis.call('GET', stem .. string.char(FIRST_ID_LIST + i - 1)) or ''
+    local length, last_id = tonumber(copies[2 * i - 1]), copies[2 * i]
+    -- The list may have expired, or been cut short by a failover.
+    if string.sub(list, length - #last_id + 1, length) ~= last_id then length = 0 end
+    news[i] = {length, string.sub(list, length + 1)}
   end
-  return {open, first, first + #lists > last and 1 or 0, lists}
+  return news
 end
 
 -- Deletes all keys but the first `kept`.
