@@ -104,7 +104,7 @@ impl LimiterTasks {
             Box::pin(catalog::run(&limiter, &stop)).await;
         });
         store.spawn(fleet.clone(), |fleet, stop| async move {
-            fleet.threshold_events.raise_events(&stop).await
+            fleet.threshold_events.raise_events(&stop).await;
         });
         // In the later group, since peers and operators can change overrides while the node hands off its usage.
         replication.spawn(fleet.clone(), |fleet, stop| async move {

@@ -166,7 +166,7 @@ impl Peers {
         let request = Request { every_node: None, ..request.clone() };
         let (own, mut all) =
             join(local.respond(&request), self.send_to_siblings(&request, within)).await;
-        all.0.push((self.control.limiter().engine().incarnation().into(), own));
+        all.results.push((self.control.limiter().engine().incarnation().into(), own));
         Ok(codec::encode(&all))
     }
 
@@ -193,7 +193,7 @@ impl Peers {
         let requests = self.peers_in(region).into_iter().map(move |peer| async move {
             let result = match timeout(within, self.send_request(&peer, region, request)).await {
                 Ok(Err(RegionError::Request(_))) | Err(_) => {
-                    // If it has stopped or crashed, waiting would not help.
+                    // One that is no longer connected has stopped or crashed.
                     self.peers_in(region)
                         .contains(&peer)
                         .then_some(Err(RegionError::Unresponsive))?
@@ -202,7 +202,11 @@ impl Peers {
             };
             Some((Process::from(&peer), result))
         });
-        Box::pin(async { NodeResponses(join_all(requests).await.into_iter().flatten().collect()) })
+        Box::pin(async {
+            let results = join_all(requests).await;
+            let has_departures = results.iter().any(Option::is_none);
+            NodeResponses { results: results.into_iter().flatten().collect(), has_departures }
+        })
     }
 
     fn send_request<'a>(

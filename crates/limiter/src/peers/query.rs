@@ -67,30 +67,63 @@ impl<Q: Query> Query for EveryNode<Q> {
     }
 }
 
-/// The responses of a region's nodes. A node that has stopped or crashed meanwhile is left out.
+/// The responses of a region's nodes.
 #[derive(Encode, Decode)]
-pub(crate) struct NodeResponses<T>(pub(crate) Vec<(Process, Result<T, RegionError>)>);
+pub(crate) struct NodeResponses<T> {
+    pub(crate) results: Vec<(Process, Result<T, RegionError>)>,
+    /// Whether a node has no result because it stopped or crashed meanwhile.
+    pub(super) has_departures: bool,
+}
 
 impl NodeResponses<Vec<u8>> {
     pub(super) fn decode<Q: Query>(self) -> NodeResponses<Q::Response> {
         let decode = |result: Result<Vec<u8>, _>| Q::read_response(&result?);
-        NodeResponses(self.0.into_iter().map(|(node, result)| (node, decode(result))).collect())
+        let results = self.results.into_iter().map(|(node, result)| (node, decode(result)));
+        NodeResponses { results: results.collect(), has_departures: self.has_departures }
     }
 }
 
 impl<T> NodeResponses<T> {
-    /// Whether no node has failed.
+    /// Whether every node that was asked has succeeded.
     pub(crate) fn is_complete(&self) -> bool {
-        self.0.iter().all(|(_, result)| result.is_ok())
+        !self.has_departures && self.results.iter().all(|(_, result)| result.is_ok())
     }
 
-    /// The responses of the nodes that have not failed.
+    /// The responses of the nodes that have succeeded.
     pub(crate) fn successes(self) -> impl Iterator<Item = T> {
-        self.0.into_iter().filter_map(|(_, result)| result.ok())
+        self.results.into_iter().filter_map(|(_, result)| result.ok())
     }
 }
 
 /// Decodes a peer's message. Some senders can do without a response, so a failure is also logged.
 pub(crate) fn read<T: Decode<()>>(bytes: &[u8]) -> Result<T, RegionError> {
     codec::decode(bytes).ok_or_else(RegionError::undecodable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Encode)]
+    struct CountQuery;
+
+    impl Query for CountQuery {
+        const NAME: &str = "count";
+        type Response = u64;
+    }
+
+    #[test]
+    fn an_unreadable_response_or_a_departure_is_not_complete() {
+        let receive = |bodies: &[&[u8]], has_departures| {
+            let result =
+                |body: &&[u8]| (Process { node: "eu/a".into(), boot: 1 }, Ok(body.to_vec()));
+            let sent =
+                NodeResponses { results: bodies.iter().map(result).collect(), has_departures };
+            let all = EveryNode::<CountQuery>::read_response(&codec::encode(&sent)).unwrap();
+            (all.is_complete(), all.successes().collect::<Vec<_>>())
+        };
+        assert_eq!(receive(&[&[7], &[8]], false), (true, vec![7, 8]));
+        assert_eq!(receive(&[&[7], &[8, 8]], false), (false, vec![7]));
+        assert_eq!(receive(&[&[7]], true), (false, vec![7]));
+    }
 }

@@ -242,7 +242,7 @@ impl Imports {
         responses
             .require_all()?
             .iter()
-            .try_for_each(|(_, outcomes)| barrier::require_all(&outcomes.0))
+            .try_for_each(|(_, outcomes)| barrier::require_all(&outcomes.results))
     }
 
     /// Rejects the rows that the directory lacks, unless a store knows their caller.

@@ -336,7 +336,7 @@ impl LimitStore<'_> {
             Flow::Catalog,
             now,
         );
-        limiter.callers().names.replicate(stored.await?);
+        limiter.callers().names.to_regions.push(stored.await?);
         Ok(())
     }
 }

@@ -85,7 +85,7 @@ impl FreeMemory {
         match local.unwrap_or(Err(RegionError::TimedOut(FREE_TIMEOUT))) {
             Ok(count) => responses.responded.push((self.peers.own_region().into(), Some(count))),
             Err(error) => {
-                responses.missing.push((self.peers.own_region().into(), error.to_string()))
+                responses.missing.push((self.peers.own_region().into(), error.to_string()));
             }
         }
 

@@ -156,14 +156,12 @@ impl Profiles {
         let names = &self.limiter.callers().names;
         let to_regions = async {
             loop {
-                names.has_unsent.notified().await;
-                self.push(names.take_unsent()).await;
+                self.push(names.to_regions.next().await).await;
             }
         };
         let to_siblings = async {
             loop {
-                names.has_unannounced.notified().await;
-                for batch in pack(names.take_unannounced()) {
+                for batch in pack(names.to_siblings.next().await) {
                     let query = ChangedTermsQuery(batch);
                     self.peers.ask_siblings(&query, PUSH_TIMEOUT).await;
                 }
@@ -243,7 +241,7 @@ impl Profiles {
             }
             names.mark_written(self.push(names.unwritten()).await);
         };
-        let all = async { tokio::join!(unwritten, self.push(names.take_unsent())) };
+        let all = async { tokio::join!(unwritten, self.push(names.to_regions.take())) };
         let _ = time::timeout_at(deadline, all).await;
     }
 

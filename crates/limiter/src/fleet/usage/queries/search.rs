@@ -217,6 +217,7 @@ impl Search {
                     let catalog = self.limiter.store().catalog();
                     let annotations = catalog.find_annotations(names_of(&policy.id), range, text);
                     let annotations = annotations.await?;
+                    // This bounds only what the node decodes. The store pages through the rest by itself.
                     walk.advance(annotations.len());
                     let profiles = annotations.iter().filter_map(|(id, bytes)| {
                         Some((id, Profile::read(catalog, name_key(&policy.id, *id), bytes)?))

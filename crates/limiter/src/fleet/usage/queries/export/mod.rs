@@ -436,7 +436,7 @@ impl ExportJob {
         }
         .on_every_node();
         let responses = self.ask(&query, BARRIER_TIMEOUT).await?;
-        let outcomes: Vec<_> = responses.into_iter().flat_map(|(_, nodes)| nodes.0).collect();
+        let outcomes: Vec<_> = responses.into_iter().flat_map(|(_, nodes)| nodes.results).collect();
         if !self.allows_missing {
             barrier::require_all(&outcomes)?;
         }
