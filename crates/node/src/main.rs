@@ -9,15 +9,25 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use tidegate_core::ids::{NodeId, RegionName};
 use tidegate_node::telemetry::LogOutput;
 
+use bench::arguments::Bench;
 use cli::{
-    arguments::{
-        Bench, Certs, Check, ClusterCommand, Credit, Dev, Export, Import, PolicyCommand, Ready,
-        Reset, Serve, Status, StoreCommand, Top, Usage,
-    },
-    caller, commands,
+    caller::{self, Credit, Reset, Usage},
+    certs::Certs,
+    commands::{self, Check, Serve},
     exit::{CliError, Exit},
-    output, policy, print_error, runtime,
+    export::Export,
+    import::Import,
+    output,
+    policy::{self, PolicyCommand},
+    print_error,
+    ready::Ready,
+    regions::ClusterCommand,
+    runtime,
+    status::Status,
+    store::StoreCommand,
+    top::Top,
 };
+use dev::arguments::Dev;
 
 mod bench;
 mod cli;

@@ -1,6 +1,6 @@
 //! Tracks callers' labels, rankings and threshold crossings.
 //!
-//! Checks only write to bounded in-memory tables. `background/catalog.rs` flushes those to the store's
+//! Checks only write to bounded in-memory tables. `background/catalog/` flushes those to the store's
 //! [catalog](tidegate_store::catalog), where [`fleet`](crate::fleet) reads them.
 
 use std::{

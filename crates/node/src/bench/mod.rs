@@ -8,21 +8,25 @@
 
 use std::sync::Arc;
 
+use hyper::header::HeaderValue;
 use tokio::task::LocalSet;
 
-use hyper::header::HeaderValue;
-
 use self::{
-    connection::Target, load::Load, ramp::Ramp, report::Report, requests::Requests,
+    arguments::{Bench, RequestRate},
+    connection::Target,
+    load::Load,
+    ramp::Ramp,
+    report::Report,
+    requests::Requests,
     schedule::Schedule,
 };
 use crate::cli::{
-    arguments::{Bench, RequestRate},
     connect,
     exit::{CliError, Exit},
     files, output, runtime,
 };
 
+pub(crate) mod arguments;
 mod connection;
 mod load;
 mod pacer;

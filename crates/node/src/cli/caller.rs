@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_system::{clock, sanitize::sanitize};
 
 use super::{
-    arguments::{AnyNode, Credit, Reset, Usage, attribute},
+    arguments::{AnyNode, attribute},
     exit::{CliError, Exit},
     output,
     request::NodeListener,
@@ -17,6 +18,79 @@ use super::{
 const STALE_AFTER_MS: u64 = 5_000;
 /// Finding a name scans every profile, which the node allows 15 s for.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// `tidegate usage`.
+#[derive(Debug, Args)]
+pub(crate) struct Usage {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// Also show a limit that an adapter or client sends with its checks, such as `{"name":"login","quota":5,"window":"1m"}`.
+    #[arg(long, value_name = "JSON")]
+    pub(crate) request_limit: Option<String>,
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// A name from a policy's `labels`, such as `acme`, or attributes, such as `api_key=k`.
+    #[arg(required = true)]
+    pub(crate) caller: Vec<String>,
+}
+
+/// The caller that a command changes.
+#[derive(Debug, Args)]
+pub(crate) struct CallerSelector {
+    /// The caller's id, if several callers have the same name.
+    #[arg(long, requires = "policy", conflicts_with = "caller")]
+    pub(crate) id: Option<String>,
+    /// A name from a policy's `labels`, such as `acme`, or attributes, such as `api_key=k`.
+    #[arg(required_unless_present = "policy")]
+    pub(crate) caller: Vec<String>,
+}
+
+/// `tidegate reset`.
+#[derive(Debug, Args)]
+pub(crate) struct Reset {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// Reset only a limit that an adapter or client sends with its checks, such as `{"name":"login","quota":5,"window":"1m"}`.
+    #[arg(long, value_name = "JSON")]
+    pub(crate) request_limit: Option<String>,
+    /// Reset only this policy. Required to reset a policy that is shared with other callers.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
+    /// Reset only limits with this name. Required to erase billed usage. Default: all of the caller's bans, and all
+    /// its limits that are not billed.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) limit: Option<String>,
+    /// List the limits that would be reset without resetting them.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) selector: CallerSelector,
+}
+
+/// `tidegate credit`.
+#[derive(Debug, Args)]
+pub(crate) struct Credit {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// The policy, if more than one matches.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
+    /// The limit, if the caller has several.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) limit: Option<String>,
+    /// Number of units to add.
+    #[arg(long, value_name = "N")]
+    pub(crate) amount: u64,
+    /// A unique key, such as a support ticket number. Retrying with the same key does not add the credit again.
+    #[arg(long, value_name = "KEY")]
+    pub(crate) idempotency_key: Option<String>,
+    /// Credit a customer or billing day that neither the customer directory nor the store knows.
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) selector: CallerSelector,
+}
 
 /// Prints a caller's usage and recent denials.
 pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {

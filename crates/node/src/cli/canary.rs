@@ -1,5 +1,6 @@
 //! `tidegate policy canary`: inspects or controls a policy rollout.
 
+use clap::{Args, ValueEnum};
 use hyper::Method;
 use tidegate_node::{
     api::admin::{PolicyStatus, VersionView},
@@ -8,12 +9,40 @@ use tidegate_node::{
 use tidegate_system::clock;
 
 use super::{
-    arguments::{CanaryAction, CanaryArguments},
+    arguments::AdminAccess,
     caller::duration_text,
     exit::{CliError, Exit},
     output,
     request::NodeListener,
 };
+
+/// `tidegate policy canary`.
+#[derive(Debug, Args)]
+pub(crate) struct CanaryArguments {
+    /// The action to perform.
+    pub(crate) action: CanaryAction,
+    /// Admin URL (`listen.admin`) of any node. Remote nodes require a token, except for `status`.
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
+    pub(crate) url: String,
+    #[command(flatten)]
+    pub(crate) access: AdminAccess,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// The actions of `tidegate policy canary`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum CanaryAction {
+    /// Start rolling out the source's new policies to the first share of callers, or retry after a rollback.
+    Start,
+    /// Show the policy source, the active policies and the canary's state.
+    Status,
+    /// Apply the new policies to all callers immediately.
+    Promote,
+    /// Roll all callers back to the old policies, even after a promotion.
+    Abort,
+}
 
 /// Sends the command and prints the resulting state. `status` exits with 1 if the source's policies were rejected or
 /// rolled back.

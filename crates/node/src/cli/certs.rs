@@ -1,7 +1,11 @@
 //! `tidegate certs`: creates a CA and issues node and region certificates.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use clap::Subcommand;
 use tidegate_core::time::Micros;
 use tidegate_system::{certs, clock};
 
@@ -9,6 +13,53 @@ use super::{exit::CliError, print_error};
 
 /// Warn only if a certificate's validity is shortened by more than this.
 const HOUR: Duration = Duration::from_secs(3_600);
+
+/// `tidegate certs`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Certs {
+    /// Create a certificate authority (CA): ca.pem and ca.key.
+    Ca {
+        /// The directory to write to.
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+        /// Validity period. Default: 3650d.
+        #[arg(long, value_name = "TIME")]
+        validity: Option<Micros>,
+    },
+    /// Issue a certificate shared by all nodes in a region: node.pem and node.key.
+    Region {
+        /// The directory with ca.pem and ca.key.
+        #[arg(long, value_name = "DIR")]
+        ca: PathBuf,
+        /// The region.
+        #[arg(long)]
+        region: String,
+        /// The directory to write to. Default: the region's name.
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+        /// Validity period, such as 90d, capped at the CA's expiry. Default: 365d.
+        #[arg(long, value_name = "TIME")]
+        validity: Option<Micros>,
+    },
+    /// Issue a certificate for a single node: node.pem and node.key.
+    Node {
+        /// The directory with ca.pem and ca.key.
+        #[arg(long, value_name = "DIR")]
+        ca: PathBuf,
+        /// The node's region.
+        #[arg(long)]
+        region: String,
+        /// The node's name.
+        #[arg(long)]
+        node: String,
+        /// The directory to write to.
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+        /// Validity period, such as 90d, capped at the CA's expiry. Default: 365d.
+        #[arg(long, value_name = "TIME")]
+        validity: Option<Micros>,
+    },
+}
 
 /// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
 pub(crate) fn write_ca(out: &Path, validity: Option<Micros>) -> Result<(), CliError> {

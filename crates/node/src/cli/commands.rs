@@ -1,7 +1,11 @@
 //! The commands `serve` and `check`.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use clap::Args;
 use tidegate_client::Error as ClientError;
 use tidegate_listener::runtime_builder;
 use tidegate_node::{
@@ -12,7 +16,7 @@ use tidegate_node::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    arguments::{Check, Serve},
+    arguments::{TlsFiles, attribute},
     connect,
     exit::{CliError, Exit},
     open_files, output,
@@ -22,6 +26,45 @@ use super::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
+
+/// `tidegate serve` and `tidegate webhook`.
+#[derive(Debug, Args)]
+pub(crate) struct Serve {
+    /// Configuration file. Default: a single region with the memory store, serving HTTP on 127.0.0.1:8080.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Validate the configuration and the files it references, then exit.
+    #[arg(long)]
+    pub(crate) check: bool,
+    /// Enable PUT /v1/faults, which injects partitions, latency and packet loss between regions.
+    #[arg(long)]
+    pub(crate) enable_faults: bool,
+    /// Log format.
+    #[arg(long, value_enum, default_value_t, env = "TIDEGATE_LOG_FORMAT")]
+    pub(crate) log_format: LogFormat,
+    /// File of simulated latencies to other regions.
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(crate) wan: Option<PathBuf>,
+}
+
+/// `tidegate check`.
+#[derive(Debug, Args)]
+pub(crate) struct Check {
+    /// The node's URL, or several separated by commas.
+    #[arg(long, default_value = "http://127.0.0.1:8080", env = "TIDEGATE_URL")]
+    pub(crate) url: String,
+    /// The cost of the request.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_limiter::bounds::MAX_COST))]
+    pub(crate) cost: u64,
+    /// File containing the check token, if the node sets `listen.check_token_file`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) tls: TlsFiles,
+    /// Request attributes, such as `api_key=k route=/x`.
+    #[arg(value_name = "NAME=VALUE", value_parser = attribute)]
+    pub(crate) attributes: Vec<(String, String)>,
+}
 
 /// Starts logging to standard error.
 pub(crate) fn start_logs(format: LogFormat) -> Result<(), CliError> {

@@ -5,10 +5,7 @@ use std::{fmt::Display, io, path::Path, time::Duration};
 use hyper::Uri;
 use tidegate_client::{Certificates, Client, internal::Connector};
 
-use super::{
-    arguments::{Check, TlsFiles},
-    exit::CliError,
-};
+use super::{arguments::TlsFiles, commands::Check, exit::CliError};
 
 /// The check timeout, long enough for a distant node.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,17 +2,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, BufWriter, Write},
-    path::Path,
+    io::{self, BufWriter, IsTerminal as _, Write},
+    mem,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{anyhow, bail};
+use clap::Args;
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
-use std::{io::IsTerminal as _, mem};
 use tempfile::NamedTempFile;
 use tidegate_limiter::{fleet::CallerQuota, internal::CallerId};
 use tidegate_system::files::directory_of;
@@ -20,7 +21,7 @@ use tidegate_text::printable;
 use tokio::time::timeout;
 
 use super::{
-    arguments::Export,
+    arguments::ListedLimit,
     exit::{CliError, Exit},
     export_csv::{EXPORT_COLUMNS, PART_COLUMNS, escape, label_column, write_csv},
     output::Spinner,
@@ -29,6 +30,31 @@ use super::{
 
 /// The idle timeout, long enough for the node to try a region three times.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// `tidegate export`.
+#[derive(Debug, Args)]
+pub(crate) struct Export {
+    #[command(flatten)]
+    pub(crate) of: ListedLimit,
+    /// The window to export.
+    #[arg(long, default_value = "current", value_parser = ["current", "previous"])]
+    pub(crate) window: String,
+    /// Split each caller's row by day or by tier. The parts add up to the row, and cannot be imported.
+    #[arg(long, value_parser = ["day", "tier"])]
+    pub(crate) by: Option<String>,
+    /// Output format: JSON Lines or CSV. Default: csv if --out ends in .csv, otherwise json.
+    #[arg(long, value_parser = ["json", "csv"])]
+    pub(crate) format: Option<String>,
+    /// Output file, created only once the export is complete. Default: standard output.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: Option<PathBuf>,
+    /// Export even if a region does not respond, or a node holds unwritten usage. The totals may then be wrong.
+    #[arg(long)]
+    pub(crate) allow_missing: bool,
+    /// Export despite open incidents, such as evictions or a crash. Their rows are incomplete, and not final.
+    #[arg(long)]
+    pub(crate) allow_evictions: bool,
+}
 
 /// One line of the response body.
 #[derive(Deserialize, Default)]

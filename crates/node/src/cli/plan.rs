@@ -1,19 +1,38 @@
 //! `tidegate policy plan`: lists the differences between two versions of the policies.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use serde_json::json;
 use tidegate_core::policy::PolicySet;
 use tidegate_node::{policies::Strictness, policy_summary};
 
 use super::{
-    arguments::Plan,
     exit::{CliError, Exit},
     output, policy, print_error,
 };
 
 /// The maximum size of `--rows`.
 const MAX_ROWS_BYTES: u64 = 1 << 30;
+
+/// `tidegate policy plan`.
+#[derive(Debug, Args)]
+pub(crate) struct Plan {
+    /// The current policy file or directory.
+    pub(crate) old: PathBuf,
+    /// The new policies.
+    pub(crate) new: PathBuf,
+    /// CSV export of the PostgreSQL table, with a header: policy, client, tier, quotas, and optionally until and
+    /// anchor.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) rows: Option<PathBuf>,
+    /// The nodes' `identity.ipv6_prefix`, if they set it. The `discard` line of a policy keyed by `ip` depends on it.
+    #[arg(long, value_name = "BITS", value_parser = clap::value_parser!(u8).range(1..=128))]
+    pub(crate) ipv6_prefix: Option<u8>,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
 
 /// Prints the plan. Like `diff`, it exits with 1 if the policies differ.
 pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {

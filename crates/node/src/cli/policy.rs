@@ -1,7 +1,12 @@
 //! `tidegate policy`, and policy validation before a cluster starts.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
+use anyhow::anyhow;
+use clap::{Args, Subcommand};
 use tidegate_core::{
     check::PlanError,
     policy::{
@@ -10,10 +15,9 @@ use tidegate_core::{
     },
     time::ClusterTime,
 };
-
 use tidegate_node::{
     api::http::{DescribedRequest, Gateway},
-    config::{EnvoyConfig, NodeConfig},
+    config::{EnvoyConfig, NodeConfig, parse_flag},
     customers::{Customers, ignored_customer_header},
     jwt::TokenVerifier,
     policies::{PolicyTexts, Strictness, read_path},
@@ -26,12 +30,69 @@ use tidegate_system::{
 };
 
 use super::{
-    arguments::Explain,
+    canary::CanaryArguments,
     commands,
     customers::{self, CustomerSettings},
     exit::{CliError, Exit},
-    output, print_error,
+    output,
+    plan::Plan,
+    print_error,
 };
+
+/// `tidegate policy`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum PolicyCommand {
+    /// Validate a policy file or Envoy descriptors, printing one error per line.
+    Check {
+        /// A policy file, a YAML descriptor file, or a directory of either.
+        file: PathBuf,
+        /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+        #[arg(long, value_name = "FILE")]
+        customers: Option<PathBuf>,
+        /// Allow multiple descriptor files to share a domain.
+        #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = ratelimit_flag)]
+        merge_domains: bool,
+    },
+    /// Show which policies, tiers and overrides apply to a request, who its caller is, and why the others do not apply.
+    Explain(Explain),
+    /// List what a policy change does, and warn if it resets usage. Exits with 1 if the policies differ.
+    Plan(Plan),
+    /// Inspect or control a canary rollout of new policies across all regions.
+    Canary(CanaryArguments),
+}
+
+/// `tidegate policy explain`.
+#[derive(Debug, Args)]
+pub(crate) struct Explain {
+    /// A policy file or directory.
+    pub(crate) file: PathBuf,
+    /// The node's configuration, for its `[identity]` and `[customers]`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) customers: Option<PathBuf>,
+    /// A header that the gateway sends to `/v1/authorize`, such as `X-API-Key: k`. May be repeated.
+    #[arg(long = "header", short = 'H', value_name = "NAME: VALUE", value_parser = header_field)]
+    pub(crate) headers: Vec<(String, String)>,
+    /// Request attributes, such as `api_key=k route=/x`. A path is read as in a gateway's check.
+    #[arg(value_name = "NAME=VALUE", value_parser = super::arguments::attribute)]
+    pub(crate) attributes: Vec<(String, String)>,
+}
+
+/// Parses a boolean the same way as `tidegate ratelimit` parses environment variables.
+fn ratelimit_flag(text: &str) -> Result<bool, &'static str> {
+    if text.is_empty() { Ok(false) } else { parse_flag(text).ok_or("expected true or false") }
+}
+
+fn header_field(text: &str) -> anyhow::Result<(String, String)> {
+    match text.split_once(':') {
+        Some((name, value)) if !name.is_empty() && !name.contains([' ', '=']) => {
+            Ok((name.into(), value.trim_ascii().into()))
+        }
+        _ => Err(anyhow!("expected a name, a colon and a value, such as 'X-API-Key: k'")),
+    }
+}
 
 /// Prints one line per error in a policy file. Warnings go to stderr and assume the default `cluster.max_clock_skew`.
 pub(crate) fn check(

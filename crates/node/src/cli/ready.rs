@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    arguments::Ready,
+    arguments::{TlsFiles, duration},
     exit::{CliError, Exit},
     output,
     request::NodeListener,
@@ -15,6 +16,19 @@ use super::{
 
 /// The pause between two attempts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// `tidegate ready`.
+#[derive(Debug, Args)]
+pub(crate) struct Ready {
+    /// The node's admin URL (`listen.admin`).
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
+    pub(crate) url: String,
+    /// How long to wait for the node to become ready, such as 30s. Default: do not wait.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub(crate) wait: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) tls: TlsFiles,
+}
 
 /// Prints whether a node is ready, and the problems that it reports. With `--wait`, tries again until it is ready.
 pub(crate) async fn ready(args: &Ready) -> Result<Exit, CliError> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use hyper::Method;
 use tidegate_limiter::fleet::{RegionChange, RegionsReport};
 use tokio::time::{Instant, sleep};
@@ -19,6 +19,13 @@ const PATH: &str = "/v1/cluster/regions";
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long to wait before printing progress.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
+
+/// `tidegate cluster`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Show or change the cluster's regions and their weights, without a restart.
+    Regions(Box<Regions>),
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct Regions {

@@ -1,15 +1,26 @@
 //! `tidegate status`: the health of every region and node.
 
+use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
 use super::{
-    arguments::Status,
+    arguments::AnyNode,
     caller::{items, text_of},
     exit::{CliError, Exit},
     output,
     request::NodeListener,
 };
+
+/// `tidegate status`.
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
 
 pub(crate) async fn status(args: &Status) -> Result<Exit, CliError> {
     let node = NodeListener::admin(&args.node.url, &args.node.access);

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 use tidegate_node::{
@@ -11,7 +12,7 @@ use tidegate_node::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    arguments::{StoreCheck, StoreFree},
+    arguments::{AnyNode, RawUrl},
     commands::stopped_by,
     exit::{CliError, Exit},
     output,
@@ -22,6 +23,59 @@ use super::{
 const SUBJECT_CHARS: usize = 16;
 /// Slightly more than the node allows the regions for deleting.
 const FREE_TIMEOUT: Duration = Duration::from_secs(130);
+
+/// `tidegate store`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StoreCommand {
+    /// Check that a Redis server is compatible, and suggest fixes. Writes only temporary keys, which it then deletes.
+    Check(Box<StoreCheck>),
+    /// Delete a policy's usage in all regions, to free the memory that a flood has taken. Its callers start from zero.
+    Free(Box<StoreFree>),
+}
+
+/// `tidegate store free`.
+#[derive(Debug, Args)]
+pub(crate) struct StoreFree {
+    /// The policy's name or id, or `(request)` for all limits that only requests define.
+    pub(crate) policy: String,
+    /// Also free a policy that has a `billed` or `strict` limit, which erases its bills, or one that has been removed.
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+}
+
+/// `tidegate store check`. Each option mirrors the `[store]` setting of the same name.
+#[derive(Debug, Args)]
+pub(crate) struct StoreCheck {
+    /// The server, as in `store.url`.
+    #[arg(required_unless_present = "config")]
+    pub(crate) url: Option<RawUrl>,
+    /// Take the URL and all other settings from a node's configuration file.
+    #[arg(long, value_name = "FILE", exclusive = true)]
+    pub(crate) config: Option<PathBuf>,
+    /// A key prefix that the Redis user can write to. Default: tidegate.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+    /// File containing the password, if it is not in the URL.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) password_file: Option<PathBuf>,
+    /// File containing the Sentinel password.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) sentinel_password_file: Option<PathBuf>,
+    /// The server's CA certificate or self-signed certificate. Default: the system trust store.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca: Option<PathBuf>,
+    /// Client certificate, if the server requires mutual TLS.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cert: Option<PathBuf>,
+    /// Private key for the client certificate.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+    /// The name in the server's TLS certificate, if it differs from the host name.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tls_name: Option<String>,
+}
 
 /// Deletes a policy's usage, and prints how much that was in each region.
 pub(crate) async fn free(args: &StoreFree) -> Result<Exit, CliError> {

@@ -1,17 +1,35 @@
 //! `tidegate top`: lists the top callers by usage, share of quota or denials.
 
+use clap::Args;
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tidegate_system::sanitize::sanitize;
 
 use super::{
-    arguments::{ListedLimit, Top},
+    arguments::ListedLimit,
     caller::{duration_text, items, key_text, number, text_of},
     exit::{CliError, Exit},
     output, print_error,
     request::NodeListener,
 };
+
+/// `tidegate top`.
+#[derive(Debug, Args)]
+pub(crate) struct Top {
+    #[command(flatten)]
+    pub(crate) of: ListedLimit,
+    /// Sort by usage, by denials in the last day, or by the share of quota used. `banned` lists active
+    /// bans.
+    #[arg(long, default_value = "used", value_parser = ["used", "denied", "share", "banned"])]
+    pub(crate) by: String,
+    /// Number of callers to list, up to 100.
+    #[arg(long, default_value_t = 20, value_name = "N")]
+    pub(crate) count: usize,
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
 
 impl ListedLimit {
     pub(super) fn node(&self) -> NodeListener<'_> {

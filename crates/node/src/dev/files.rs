@@ -7,11 +7,12 @@ use std::{
 };
 
 use super::{
+    arguments::Wan,
     banner::{self, DEV_TOKEN},
     layout::{DevStore, NodeLayout, RegionLayout},
     wan,
 };
-use crate::cli::{arguments::Wan, customers::CustomerSettings, exit::CliError, random_secret};
+use crate::cli::{customers::CustomerSettings, exit::CliError, random_secret};
 
 /// Much longer than the default, because the whole cluster shares one machine and a stall should not look like a store
 /// outage.

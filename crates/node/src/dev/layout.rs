@@ -8,10 +8,8 @@ use std::{
 use anyhow::{anyhow, bail};
 use tidegate_core::ids::NodeId;
 
-use crate::cli::{
-    arguments::{Dev, StoreChoice},
-    commands::without_credentials,
-};
+use super::arguments::{Dev, StoreChoice};
+use crate::cli::commands::without_credentials;
 
 /// More regions would overlap with the next node's port range.
 const MAX_REGIONS: usize = 10;

@@ -14,19 +14,20 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    arguments::Dev,
     files::NodeFiles,
     layout::{DevStore, NodeLayout, RegionLayout},
     ready::ReadyMessage,
     supervisor::ChildSupervisor,
 };
 use crate::cli::{
-    arguments::Dev,
     commands,
     customers::CustomerSettings,
     exit::{CliError, Exit},
     policy, print_error, runtime,
 };
 
+pub(crate) mod arguments;
 pub(crate) mod exec_child;
 
 mod banner;

@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 use tidegate_model::latency::typical_round_trip;
 
-use super::layout::RegionLayout;
-use crate::cli::arguments::Wan;
+use super::{arguments::Wan, layout::RegionLayout};
 
 /// Builds the file for nodes in region `own`, listing each other region's cluster addresses and round-trip time.
 ///

@@ -18,14 +18,14 @@ use tidegate_limiter::{
 use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::callers::problem;
+use super::query_errors::problem;
 use super::selector::{
     Labels, NamedCaller, Resolver, Target, audit_event, require_one_period, tier_warning,
 };
 use crate::{
     api::{
         choice::ChoiceError,
-        http::{errors::to_problem, key_and_body, parse_body, schemas::Scope},
+        http::{errors::to_problem, key_and_body, keywords::Scope, parse_body},
     },
     audit::Actor,
     customers::Customers,

@@ -8,7 +8,7 @@ use tidegate_limiter::fleet::{
 use tidegate_listener::{body::MAX_BATCH_BYTES, problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::{callers::problem, json_body::JsonBody};
+use super::{json_body::JsonBody, query_errors::problem};
 use crate::audit::{Actor, AuditEvent};
 
 #[derive(Deserialize, ToSchema)]

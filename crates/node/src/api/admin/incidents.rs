@@ -11,7 +11,7 @@ use tidegate_limiter::fleet::{Fleet, IncidentList};
 use tidegate_listener::problem::HttpProblem;
 use utoipa::ToSchema;
 
-use super::{callers::to_response, json_body::JsonBody};
+use super::{json_body::JsonBody, query_errors::to_response};
 use crate::audit::{Actor, AuditEvent};
 
 const MAX_IDS: usize = 100;

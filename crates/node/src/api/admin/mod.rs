@@ -44,13 +44,18 @@ mod access;
 mod callers;
 mod console;
 mod credit;
+mod export;
 mod faults;
+mod free_memory;
 mod import;
 mod incidents;
 mod json_body;
+mod nodes;
 mod overrides;
 mod page;
 mod policies;
+mod query_errors;
+mod regions;
 mod reset;
 mod selector;
 #[cfg(test)]
@@ -70,7 +75,7 @@ pub trait Admin: Send + Sync + 'static {
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
 
-    /// Resets each caller's usage of a limit; see [`Fleet::reset`].
+    /// Resets each caller's usage of a limit, and returns the regions that have missed that.
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
@@ -122,19 +127,19 @@ type AdminState = State<Arc<dyn Admin>>;
     readyz,
     metrics,
     cluster,
-    callers::fleet_status,
-    callers::regions,
-    callers::change_regions,
+    nodes::fleet_status,
+    regions::regions,
+    regions::change_regions,
     reset::reset,
     credit::credit,
     overrides::list_overrides,
     overrides::set_overrides,
     overrides::remove_overrides,
     overrides::restore_overrides,
-    callers::accept_customers,
-    callers::free,
+    nodes::accept_customers,
+    free_memory::free,
     callers::top,
-    callers::export,
+    export::export,
     import::import,
     incidents::list_incidents,
     incidents::accept_incidents,
@@ -157,11 +162,32 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
     document
 }
 
+/// The endpoints that involve all regions.
+fn fleet_routes<S>(fleet: Fleet) -> Router<S> {
+    Router::new()
+        .route("/v1/top", get(callers::top))
+        .route("/v1/export", get(export::export))
+        .route("/v1/import", post(import::import))
+        // Uses `POST` to keep names out of URLs.
+        .route("/v1/callers/search", post(callers::search))
+        .route("/v1/callers/{policy}/{id}", get(callers::caller))
+        .route("/v1/callers/usage", post(usage::usage))
+        .route("/v1/cluster/status", get(nodes::fleet_status))
+        .route("/v1/traffic", get(nodes::traffic))
+        .route("/v1/credit", post(credit::credit))
+        .route("/v1/customers/accept", post(nodes::accept_customers))
+        .route("/v1/store/free", post(free_memory::free))
+        .route("/v1/cluster/regions", get(regions::regions).post(regions::change_regions))
+        .merge(incidents::routes())
+        .merge(overrides::routes())
+        .with_state(fleet)
+}
+
 /// Builds the admin API for a listener bound to `address`.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let guard = from_fn_with_state((Arc::clone(&admin), address), require_admin);
     let router =
-        admin.fleet().map_or_else(Router::new, callers::routes).layer(Extension(admin.customers()));
+        admin.fleet().map_or_else(Router::new, fleet_routes).layer(Extension(admin.customers()));
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
     let router = router

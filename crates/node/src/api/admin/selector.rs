@@ -18,7 +18,7 @@ use tidegate_limiter::{
 };
 use tidegate_listener::problem::HttpProblem;
 
-use super::callers::problem;
+use super::query_errors::problem;
 use crate::{
     api::{
         choice::{ChoiceError, choose_among},

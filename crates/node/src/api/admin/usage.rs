@@ -12,8 +12,8 @@ use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
 use super::{
-    callers::problem,
     json_body::JsonBody,
+    query_errors::problem,
     selector::{
         Labels, NamedCaller, Resolver, Selector, as_attributes, candidates, labels_agree,
         request_limits, tier_warning, unknown_caller,

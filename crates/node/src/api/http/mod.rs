@@ -48,12 +48,13 @@ mod fuzzing;
 pub(super) mod headers;
 mod health;
 pub(super) mod json;
+pub(super) mod keywords;
 mod query;
 mod reserve;
 mod reset;
 mod response;
 mod rollback;
-pub(super) mod schemas;
+mod schemas;
 #[cfg(test)]
 mod tests;
 pub(super) mod usage;

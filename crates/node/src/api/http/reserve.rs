@@ -32,7 +32,7 @@ use super::{
     errors::to_problem,
     json::{self, CheckBody, ExtraField, ExtraValues, UnitCosts},
     response::CheckResponse,
-    schemas::{Check, IdempotencyKey, Refund, RefundResponse, Reserve},
+    schemas::{Check, CheckRefund, IdempotencyKey, Reserve},
 };
 use crate::audit::{Actor, AuditEvent};
 
@@ -71,6 +71,23 @@ struct SettleBody {
     /// If `false`, the reservation stays open and its TTL restarts.
     #[serde(rename = "final")]
     is_final: Option<bool>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "it exists only for its schema")]
+pub(super) enum Refund {
+    Reservation(CancelBody),
+    Receipt(ReceiptBody),
+    Check(CheckRefund),
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "it exists only for its schema")]
+pub(super) enum RefundResponse<'a> {
+    Reservation(Box<CheckResponse<'a>>),
+    Check(ChargedBody),
 }
 
 /// The body that cancels a reservation.

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::{
     encode,
     json::UnitCosts,
-    schemas::{Algorithm, Consistency, Reason, Scope},
+    keywords::{Algorithm, Consistency, Reason, Scope},
 };
 
 /// The decision on a request.

@@ -8,15 +8,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy;
-use utoipa::{
-    IntoParams, PartialSchema, ToSchema,
-    openapi::{ObjectBuilder, RefOr, Schema, Type},
-};
+use utoipa::{IntoParams, ToSchema};
 
 use super::{
     json::{LimitObject, UnitCosts},
-    reserve::{CancelBody, ChargedBody, ReceiptBody},
     response::CheckResponse,
 };
 
@@ -113,21 +108,6 @@ pub(super) struct CheckRefund {
     window_id: u64,
 }
 
-#[derive(Deserialize, ToSchema)]
-#[serde(untagged)]
-pub(super) enum Refund {
-    Reservation(CancelBody),
-    Receipt(ReceiptBody),
-    Check(CheckRefund),
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(untagged)]
-pub(super) enum RefundResponse<'a> {
-    Reservation(Box<CheckResponse<'a>>),
-    Check(ChargedBody),
-}
-
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct AttributeQuery {
@@ -143,50 +123,3 @@ pub(super) struct IdempotencyKey {
     #[param(rename = "Idempotency-Key", required = false, min_length = 1, max_length = 255)]
     key: String,
 }
-
-/// Whether usage is counted per region or globally.
-#[derive(ToSchema)]
-#[schema(rename_all = "snake_case")]
-pub(in crate::api) enum Scope {
-    Region,
-    Global,
-}
-
-/// The consistency mode of a global limit. Regional limits have none.
-#[derive(ToSchema)]
-#[schema(rename_all = "snake_case")]
-pub(super) enum Consistency {
-    Eventual,
-    Strict,
-}
-
-/// [Why](http-behaviour.md#reasons) the request was denied, or decided without the store.
-#[derive(ToSchema)]
-#[schema(rename_all = "snake_case")]
-pub(super) enum Reason {
-    Limit,
-    QuotaElsewhere,
-    CostExceedsLimit,
-    MaxReserve,
-    TooManyReservations,
-    Blocked,
-    UnknownKey,
-    Banned,
-    StoreUnavailable,
-    Overload,
-    StoreRecovering,
-}
-
-pub(super) struct Algorithm;
-
-impl PartialSchema for Algorithm {
-    fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new()
-            .schema_type(Type::String)
-            .description(Some("The rate limiting algorithm."))
-            .enum_values(Some(policy::Algorithm::NAMES))
-            .into()
-    }
-}
-
-impl ToSchema for Algorithm {}

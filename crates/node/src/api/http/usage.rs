@@ -26,9 +26,11 @@ use super::{
     attributes::borrowed,
     encode,
     errors::to_problem,
-    json, query,
+    json,
+    keywords::{Algorithm, Consistency, Scope},
+    query,
     response::as_object,
-    schemas::{Algorithm, AttributeQuery, Check, Consistency, Scope},
+    schemas::{AttributeQuery, Check},
 };
 use crate::api::credential::counted_key;
 

@@ -9,7 +9,7 @@ use axum::{Router, extract::State, http::StatusCode, routing::post};
 use tokio::{net::TcpListener, task::LocalSet};
 
 use super::*;
-use crate::cli::arguments::{RequestRate, TlsFiles};
+use crate::{bench::arguments::RequestRate, cli::arguments::TlsFiles};
 
 /// A test server's request count and behavior.
 #[derive(Default)]

@@ -1,7 +1,8 @@
 //! `tidegate import`: validates a whole file, then sends its rows until every region has their usage.
 
-use std::{cell::Cell, collections::HashMap, fmt::Write as _, io, time::Duration};
+use std::{cell::Cell, collections::HashMap, fmt::Write as _, io, path::PathBuf, time::Duration};
 
+use clap::Args;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -12,12 +13,12 @@ use tokio::{
 };
 
 use super::{
-    arguments::Import,
     connect,
     exit::{CliError, Exit},
     output, print_error,
     request::NodeListener,
 };
+use crate::cli::arguments::AnyNode;
 use file::{ImportFile, LineErrors};
 use spool::{Line, Spool};
 
@@ -35,6 +36,27 @@ const MAX_REPORTED_ERRORS: usize = 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// `tidegate import`.
+#[derive(Debug, Args)]
+pub(crate) struct Import {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// The policy to import into. Default: the one that the file names, or the only one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
+    /// The limit to import into. Default: the one that the file names, or the only one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) limit: Option<String>,
+    /// List the rows that name no caller, or whose labels disagree with their `id`, and import the rest.
+    #[arg(long)]
+    pub(crate) skip_unknown: bool,
+    /// Import customers and billing days that neither the customer directory nor the store knows.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// An export in either format, or a CSV with a header such as `customer,used`.
+    pub(crate) file: PathBuf,
+}
 
 pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
     let file = tidegate_text::open(&args.file, MAX_FILE_BYTES).and_then(ImportFile::parse);

@@ -9,7 +9,7 @@ use serde::{
 use tidegate_core::policy::RequestLimit;
 use utoipa::ToSchema;
 
-use crate::api::http::schemas::{Algorithm, Scope};
+use crate::api::http::keywords::{Algorithm, Scope};
 
 /// A limit supplied with the request.
 #[derive(Deserialize, ToSchema)]
