@@ -41,9 +41,9 @@ limit = [{{ name = "hour", quota = {PLENTY}, window = "1h" }}]
 BUDGETS = {
     "a billed check in a batch of 32": 62,
     "the same as a line, as clients send it": 68,
-    "a lone billed check": 102,
+    "a lone billed check": 99,
     "the same with `days` and `free_statuses`": 105,
-    "a gRPC call, with 128 in flight": 90,
+    "a gRPC call, with 128 in flight": 83,
 }
 
 
