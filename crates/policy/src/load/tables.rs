@@ -97,8 +97,9 @@ pub(super) struct PolicyTable {
     #[schemars(with = "schema::Conditions", default)]
     pub(super) r#match: Option<Map<Matcher>>,
     /// The attributes that identify the caller, such as `["api_key", ["tenant", "route"]]`. The first entry whose
-    /// attributes are all present is used. Requests that match no entry count as one shared caller. `[]` counts all
-    /// requests together. `ip/24` counts IPv4 addresses by network, and `ip/24/48` also sets the length for IPv6.
+    /// attributes are all present is used. Requests that match no entry count as one shared caller, unless the
+    /// policy is billed, which rejects them. `[]` counts all requests together. `ip/24` counts IPv4 addresses by
+    /// network, and `ip/24/48` also sets the length for IPv6.
     #[schemars(with = "Vec<schema::KeyAlternative>", length(max = MAX_ATTRIBUTES))]
     pub(super) key: Vec<Spanned<OneOrMany>>,
     /// The attributes that identify a caller in lists, exports and events. Their values are truncated to 256 bytes and
