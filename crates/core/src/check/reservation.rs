@@ -243,15 +243,16 @@ mod tests {
     }
 
     #[test]
-    fn only_uncapped_tokens_have_the_newer_version() {
+    fn uncapped_tokens_decode_with_either_version() {
         let secret = Secret([1; 16]);
-        assert!(reservation().to_token(&secret).starts_with("07"));
-
         let mut uncapped = reservation();
         uncapped.charged[1].capacity = MAX_COUNT;
-        let token = uncapped.to_token(&secret);
-        assert!(token.starts_with("08"));
-        assert_eq!(Reservation::from_token(&token, &secret), Some(uncapped));
+        assert!(uncapped.to_token(&secret).starts_with("07"));
+
+        for (version, expected) in [(7_u8, Some(&uncapped)), (8, Some(&uncapped)), (9, None)] {
+            let token = signature::sign(&secret, (version, &uncapped));
+            assert_eq!(Reservation::from_token(&token, &secret).as_ref(), expected, "{version}");
+        }
     }
 
     #[test]
