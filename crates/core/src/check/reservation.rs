@@ -75,7 +75,7 @@ const MAX_LEASE_LATENESS: Micros = Micros::from_secs(30);
 
 /// The first byte of a token: the version of its layout.
 const VERSION: u8 = 7;
-/// The same layout, as release 0.6 marked it if a limit was uncapped.
+/// The version that release 0.6 wrote if a limit was uncapped. Its layout is that of [`VERSION`].
 const UNCAPPED_VERSION: u8 = 8;
 /// Upper bounds on the encoded size of each limit, with its definition if it came with the request, and of the rest.
 const MAX_LIMIT_BYTES: usize = 320;

@@ -48,7 +48,7 @@ pub(crate) struct NameCache {
     billed: ArcSwap<HashSet<LimitId>>,
     /// One permit per byte of [`MAX_PINNED_BYTES`].
     pin_budget: Arc<Semaphore>,
-    /// The same for callers that have had usage before.
+    /// A separate budget for callers that have had usage before.
     known_pin_budget: Arc<Semaphore>,
     /// Wakes the requests that wait for the end of congestion.
     has_drained: Notify,
@@ -148,7 +148,7 @@ impl NameCache {
         })
     }
 
-    /// What this node has cached of a caller's history.
+    /// Returns the cached part of a caller's history.
     pub(crate) fn cached(&self, caller: Caller) -> ProfileHistory {
         let bytes =
             self.shard(caller).lock().by_caller.get(&caller).map(|it| Arc::clone(&it.bytes));

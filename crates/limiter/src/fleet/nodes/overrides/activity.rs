@@ -101,7 +101,7 @@ fn configured_attributes(policies: &PolicySet) -> Vec<&str> {
     names.into_iter().collect()
 }
 
-/// What a node has seen of these blocks, and of the attributes of checks.
+/// Asks a node for the activity of these blocks, and for the attributes that it has seen in checks.
 #[derive(Encode, Decode)]
 pub(crate) struct ActivityQuery(pub(crate) Vec<Caller>);
 
