@@ -1,7 +1,7 @@
 //! Store overload: load is shed from the flow that causes it, with a clear reason, and counted. Floods from denied callers never reach
 //! the store.
 
-use std::ops::Range;
+use std::{ops::Range, time::Instant};
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -107,12 +107,15 @@ async fn denies_over_limit_callers_from_memory_until_refund() {
     let calls =
         async || node.metric(r#"rate_limit_store_seconds_count{op="check"}"#).await.unwrap();
     let before = calls().await;
+    let started = Instant::now();
     let mut denied = 0;
     for _ in 0..3 {
         denied += count(&node.batch(&batch_of(1_000, 10)).await.json(), &"limit".into());
     }
     let calls = calls().await - before;
-    assert!(denied == 2_990 && calls < 150.0, "{denied} refusals in {calls} calls");
+    // A cached denial lasts half a second. From then on, each of the ten callers may cost five calls a second.
+    let renewals = 50.0 * (started.elapsed().as_secs_f64() - 0.5).max(0.0);
+    assert!(denied == 2_990 && calls < 150.0 + renewals, "{denied} denials in {calls} calls");
     let counted = node.metric(r#"rate_limit_exceeded_total{policy="closed",limit="quota"}"#).await;
     assert_eq!(counted, Ok(2_990.0));
 
