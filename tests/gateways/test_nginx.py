@@ -6,6 +6,7 @@ TIDEGATE names the node's program.
 import hashlib
 import json
 import os
+import random
 import re
 import signal
 import socket
@@ -39,6 +40,22 @@ name = "site"
 key = [["ip", "host"]]
 shadow = %s
 limit = [{ name = "hourly", quota = %d, window = "1h", algorithm = "token-bucket" }]
+"""
+
+PLANS = """
+[[policy]]
+name = "plan"
+match = { route = "/api/**" }
+key = ["customer"]
+cost = [{ match = { method = "POST" }, amount = 2 }]
+limit = [{ name = "quota", quota = 4, window = "400d" }]
+tier.pro.quota.quota = 9
+
+[[policy]]
+name = "login"
+match = { route = "/login" }
+key = ["ip"]
+limit = [{ name = "hourly", quota = 3, window = "1h", algorithm = "token-bucket" }]
 """
 
 # Every server inherits these, and so would the front server.
@@ -287,10 +304,10 @@ class Sites(unittest.TestCase):
     def with_ports(self, text):
         return re.sub(rf"(?<=:)({'|'.join(self.ports)})\b", lambda name: str(self.ports[name[0]]), text)
 
-    def start_node(self, quota=100_000, shadow=False):
-        settings = re.search(r"```toml\n(.*?)```", GUIDE, re.S)[1] + 'headers.host = "X-Forwarded-Host"\n'
+    def start_node(self, quota=100_000, shadow=False, policies=None, settings=""):
+        settings = re.search(r"```toml\n(.*?)```", GUIDE, re.S)[1] + 'headers.host = "X-Forwarded-Host"\n' + settings
         (self.folder / "node.toml").write_text(self.with_ports(settings))
-        (self.folder / "policies.toml").write_text(POLICIES % (json.dumps(shadow), quota))
+        (self.folder / "policies.toml").write_text(policies or POLICIES % (json.dumps(shadow), quota))
         log = self.folder / "node.log"
         spawn(self.stack, PROGRAM, "serve", "--config", "node.toml", cwd=self.folder, log=log)
         wait_until("the node is ready", lambda: request(self.ports["9090"], "/readyz")[0] == 200, TIMEOUT, retry_on=OSError, details=log.read_text)
@@ -473,6 +490,33 @@ class Sites(unittest.TestCase):
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(send, range(300)))
         self.assertEqual({line.split()[6] for line in (self.home / "front.log").read_text().splitlines()}, {"302"})
+
+    def test_a_replay_of_the_log_denies_the_same_requests(self):
+        (self.folder / "customers.csv").write_text("api_key,customer,tier\nk1,acme,pro\nk2,acme,pro\nk3,globex,\n")
+        self.start_node(policies=PLANS, settings='[customers]\nsource = "file:customers.csv"\n')
+        with_keys = '$msec $remote_addr "$request" $status $http_x_api_key'
+        guide = block("conf.d/tidegate.conf").replace("    include tidegate-front", "    access_log keys.log keys; include tidegate-front")
+        self.start_nginx(f"access_log off; log_format keys '{with_keys}'; include tidegate-*http.conf; {guide}")
+
+        draw = random.Random(1).choice
+        paths = ["/login?next=/", "//x/../%6Cogin", "/api/orders", "/api/users/7", "/news"]
+        lines = [f"{draw(['GET', 'POST'])} {draw(paths)}" for _ in range(50)]
+        visits = [visit(line, f"X-API-Key: k{draw('1234')}", source=draw([VISITOR, BALANCER])) for line in lines]
+        statuses = [self.send(*one)[0] for one in visits]
+        self.assertEqual(set(statuses), {200, 401, 429})
+
+        def denied_in(name, *options):
+            """Whether each line is denied, from replays of the log up to that line."""
+            path = self.home / name
+            wait_until("nginx has logged", lambda: path.read_text().count("\n") == len(visits), TIMEOUT)
+            log = path.read_text().splitlines(keepends=True)
+            replay = [f"{PROGRAM}-sim", "replay", "--json", *options, "policies.toml", "-"]
+            totals = [json.loads(run(*replay, input="".join(log[: end + 1]), cwd=self.folder))["denied"] for end in range(len(log))]
+            return [total > before for before, total in zip([0, *totals], totals, strict=False)]
+
+        self.assertEqual(denied_in("keys.log", "--format", with_keys, "--customers", "node.toml"), [status != 200 for status in statuses])
+        # The guide's format has no keys, so it can test only the login.
+        self.assertEqual(denied_in("tidegate.log"), [status != 200 and "ogin" in line for status, line in zip(statuses, lines, strict=True)])
 
     def test_files_of_0_6_keep_working_beside_the_new_ones(self):
         self.start_node(quota=3)

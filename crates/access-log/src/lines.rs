@@ -20,12 +20,13 @@ pub struct LogLines<R> {
 }
 
 impl<R: BufRead> LogLines<R> {
-    /// Reads `text`, which usually comes from `tidegate_text::open`.
+    /// Reads `text`, which usually comes from [`open`](crate::open).
     pub fn new(text: R, format: LogFormat) -> Self {
         Self { text, format, line: Vec::new(), number: 0, tally: LineTally::default() }
     }
 
-    /// Returns what `parse` makes of the next line that it accepts, or `None` at the end of the log.
+    /// Returns what `parse` makes of the next line that it accepts, or `None` at the end of the log. A log that begins
+    /// with very many unusable lines ends there.
     pub fn next_with<T, E: Display + From<LogError>>(
         &mut self,
         mut parse: impl FnMut(&LogLine<'_>) -> Result<T, E>,
@@ -33,7 +34,10 @@ impl<R: BufRead> LogLines<R> {
         while let Some(read) = self.read_line()? {
             let text =
                 read.and_then(|()| str::from_utf8(&self.line).map_err(|_| LogError::NotText));
-            if text.as_ref().is_ok_and(|text| text.trim().is_empty()) {
+            if text
+                .as_ref()
+                .is_ok_and(|text| text.trim().is_empty() || self.format.take_header(text))
+            {
                 continue;
             }
             let line = text.and_then(|text| self.format.read(text.trim_end()));
@@ -41,6 +45,9 @@ impl<R: BufRead> LogLines<R> {
             self.tally.count(self.number, parsed.as_ref().map(drop));
             if let Ok(parsed) = parsed {
                 return Ok(Some(parsed));
+            }
+            if self.tally.is_hopeless() {
+                break;
             }
         }
         Ok(None)

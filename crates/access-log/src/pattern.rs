@@ -1,6 +1,6 @@
 //! Parsing of nginx and Envoy format strings.
 
-use crate::LogError;
+use crate::{LogError, LogLine};
 
 /// A parsed format. A column ends where the text after it first appears in the line.
 #[derive(Debug, Clone)]
@@ -41,12 +41,17 @@ impl LinePattern {
         Ok(Self { prefix: prefix.to_owned(), columns })
     }
 
-    pub(crate) fn has(&self, column: &str) -> bool {
-        self.columns.iter().any(|(name, _)| name == column)
+    /// Columns with these names, and a tab after each but the last.
+    pub(crate) fn tab_separated<'a>(names: impl Iterator<Item = &'a str>) -> Self {
+        let mut columns: Vec<_> = names.map(|name| (name.to_owned(), "\t".to_owned())).collect();
+        if let Some((_, after)) = columns.last_mut() {
+            after.clear();
+        }
+        Self { prefix: String::new(), columns }
     }
 
     /// Splits a line into column names and values.
-    pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, LogError> {
+    pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<LogLine<'a>, LogError> {
         let mut rest = line
             .strip_prefix(&self.prefix)
             .ok_or_else(|| LogError::MissingPrefix(self.prefix.clone()))?;
@@ -60,7 +65,7 @@ impl LinePattern {
             values.push((name.as_str(), value));
             rest = more;
         }
-        Ok(values)
+        Ok(LogLine::of_columns(values))
     }
 }
 

@@ -4,6 +4,9 @@ use std::fmt::Display;
 
 use crate::LogError;
 
+/// A log that has no usable line among this many is not read further.
+const MAX_SKIPPED_AT_START: usize = 100_000;
+
 /// Counts of the parsed and skipped lines in one file.
 #[derive(Debug, Default)]
 pub(crate) struct LineTally {
@@ -23,6 +26,10 @@ impl LineTally {
                 self.first.get_or_insert_with(|| format!("line {number}: {reason:#}"));
             }
         }
+    }
+
+    pub(crate) const fn is_hopeless(&self) -> bool {
+        self.read == 0 && self.skipped >= MAX_SKIPPED_AT_START
     }
 
     /// Returns a warning if any lines were skipped.

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use rand::{SeedableRng, rngs::StdRng};
-use tidegate_access_log::{LogError, LogFormat, LogLine, LogLines, unix_micros};
+use tidegate_access_log::{Field, LogFormat, LogLine, LogLines};
 use tidegate_cluster::{membership, transport};
 use tidegate_core::{
     Hello,
@@ -205,9 +205,11 @@ pub fn customers(bytes: &[u8]) {
 pub fn access_log(bytes: &[u8]) {
     let (format, log) = bytes.split_at(bytes.iter().take_while(|byte| **byte != b'\n').count());
     let Ok(format) = String::from_utf8_lossy(format).parse::<LogFormat>() else { return };
-    let time_column = format.time_column();
-    let time =
-        |line: &LogLine<'_>| -> Result<u64, LogError> { unix_micros(&line.column(time_column)?) };
+    let fields = ["ip", "method", "route", "host", "api_key"].map(Field::usual);
+    let time = |line: &LogLine<'_>| {
+        fields.iter().for_each(|field| drop(field.read(line)));
+        line.time(None)
+    };
 
     let mut lines = LogLines::new(TextReader::new(log), format);
     while let Ok(Some(_)) = lines.next_with(time) {}

@@ -15,7 +15,9 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
+use indicatif::ProgressBar;
 use serde::Serialize;
+use tidegate_access_log::LogFormat;
 use tidegate_sim::{
     chaos::{ChaosTest, Fault},
     console::{
@@ -27,7 +29,7 @@ use tidegate_sim::{
     explore::explore,
     page::Page,
     play,
-    replay::replay,
+    replay::{ReplayOptions, ReplayProgress, replay},
     run,
     scenario::{RequestSource, Scenario, read_node_policies, read_policies},
     source::ScenarioSource,
@@ -55,7 +57,7 @@ enum Command {
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
     Explore(Explore),
-    /// Apply a policy file to an access log, and show whom it would deny.
+    /// Apply a policy file to access logs, and show whom it would deny and what callers need.
     Replay(Replay),
 }
 
@@ -63,8 +65,21 @@ enum Command {
 struct Replay {
     /// A policy file.
     policies: PathBuf,
-    /// A log of nginx or Apache, in the common or combined format.
-    log: PathBuf,
+    /// The logs of a gateway, a load balancer or CloudFront, plain or gzipped. `-` is standard input.
+    #[arg(required = true, value_name = "LOG")]
+    logs: Vec<PathBuf>,
+    /// `auto`, `nginx`, `envoy`, `json`, or your own format, with nginx's $variables or Envoy's %OPERATORS%.
+    #[arg(long, default_value = "auto")]
+    format: LogFormat,
+    /// The column with an attribute, the `time` or the `status`, such as `api_key=request.key`. Can be repeated.
+    #[arg(long, value_name = "ATTRIBUTE=COLUMN", value_parser = field)]
+    field: Vec<(String, String)>,
+    /// Attributes that your requests do not have, so that the log need not have them either.
+    #[arg(long, value_name = "ATTRIBUTES", value_delimiter = ',')]
+    without: Vec<String>,
+    /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+    #[arg(long, value_name = "FILE")]
+    customers: Option<PathBuf>,
     /// How many of the most denied callers to list.
     #[arg(long, value_name = "N", default_value_t = 20)]
     top: usize,
@@ -176,7 +191,7 @@ fn main() -> ExitCode {
         Command::Chaos(arguments) => run_chaos(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
-        Command::Replay(arguments) => replay_log(&arguments),
+        Command::Replay(arguments) => replay_logs(arguments),
     };
     exit_code("tidegate-sim", outcome)
 }
@@ -187,6 +202,14 @@ fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
     let number = |part: &str| part.parse::<u64>().map_err(|_| wanted);
     let range = number(first)?..number(end)?;
     if range.is_empty() { Err("the range is empty") } else { Ok(range) }
+}
+
+fn field(text: &str) -> Result<(String, String), &'static str> {
+    let parts =
+        text.split_once('=').filter(|(name, column)| !name.is_empty() && !column.is_empty());
+    let (name, column) =
+        parts.ok_or("expected an attribute and its column, such as api_key=request.key")?;
+    Ok((name.into(), column.into()))
 }
 
 fn run_command(scenario: &Path, seed: u64) -> String {
@@ -225,11 +248,28 @@ fn serve_page(arguments: &Play) -> CommandResult {
     Ok(true)
 }
 
-fn replay_log(arguments: &Replay) -> CommandResult {
-    let policies = read_node_policies(&arguments.policies)?;
-    let summary = replay(&policies, &arguments.log, arguments.top)
-        .map_err(|error| format!("{}: {error}", arguments.log.display()))?;
-    print(&if arguments.json { json_line(&summary) } else { summary.to_string() })?;
+fn replay_logs(arguments: Replay) -> CommandResult {
+    let Replay { policies, logs, format, field: fields, without, customers, top, json } = arguments;
+    let options = ReplayOptions { format, fields, without, customers, top };
+
+    let spinner = ProgressBar::new_spinner();
+    let show_progress = |progress| {
+        let (done, message) = match progress {
+            ReplayProgress::Read(done) => (done, format!("read {done} requests")),
+            ReplayProgress::Decided(done, total) => {
+                (done, format!("decided {done} of {total} requests"))
+            }
+        };
+        if spinner.is_hidden() && done.is_multiple_of(1_000_000) {
+            print_error(&format!("{message}\n"));
+        }
+        spinner.set_message(message);
+    };
+    let summary = replay(&read_node_policies(&policies)?, &logs, &options, show_progress);
+    spinner.finish_and_clear();
+
+    let summary = summary?;
+    print(&if json { json_line(&summary) } else { summary.to_string() })?;
     for warning in &summary.warnings {
         print_error(&format!("tidegate-sim: warning: {warning}\n"));
     }

@@ -2,6 +2,8 @@
 //!
 //! Contains no rate limiting, store or protocol logic.
 
+pub use tidegate_text::sanitize;
+
 pub mod certs;
 pub mod client_tls;
 pub mod clock;
@@ -13,5 +15,4 @@ pub mod grpc_client;
 pub mod lock;
 pub mod log_throttle;
 pub mod reload_state;
-pub mod sanitize;
 pub mod secret;

@@ -25,7 +25,7 @@ pub fn open(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<TextReader<Fil
     if metadata.is_file() && metadata.len() > max_bytes {
         return Err(too_large(max_bytes));
     }
-    Ok(TextReader { max_bytes, ..TextReader::new(file) })
+    Ok(TextReader::new(file).with_max_bytes(max_bytes))
 }
 
 /// Decodes the contents of a file.
@@ -69,6 +69,12 @@ impl<R: Read> TextReader<R> {
             bytes_read: 0,
             max_bytes: u64::MAX,
         }
+    }
+
+    /// Fails once the source has exceeded this length.
+    #[must_use]
+    pub fn with_max_bytes(self, max_bytes: u64) -> Self {
+        Self { max_bytes, ..self }
     }
 
     /// Yields U+FFFD for invalid bytes, instead of an error.

@@ -17,4 +17,5 @@ pub use terminal::{changes_layout, printable};
 pub mod cell;
 mod csv_reader;
 mod decode;
+pub mod sanitize;
 mod terminal;

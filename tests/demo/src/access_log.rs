@@ -2,7 +2,7 @@
 
 use std::{io::BufRead, net::IpAddr, path::Path, time::Duration};
 
-use tidegate_access_log::{LogError, LogLine, LogLines, unix_micros};
+use tidegate_access_log::{LogError, LogLine, LogLines};
 
 /// Keeps a replay to a few minutes.
 const MAX_LINES: usize = 50_000;
@@ -19,7 +19,7 @@ pub(crate) struct AccessLog {
 
 impl AccessLog {
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
-        tidegate_text::open(path, u64::MAX)
+        tidegate_access_log::open(path)
             .map_err(|error| error.to_string())
             .and_then(Self::parse)
             .map_err(|error| format!("{}: {error}", path.display()))
@@ -37,9 +37,7 @@ impl AccessLog {
             requests.push(request);
         }
 
-        let skipped = lines.warning().map_err(|error| {
-            format!("{error}.\nYou can convert other logs in a pipe: zcat access.log.gz | ./scripts/demo --log /dev/stdin")
-        })?;
+        let skipped = lines.warning().map_err(|error| error.to_string())?;
 
         // Servers log a request when it ends, so lines are often out of order.
         requests.sort_by_key(|(time, _)| *time);
@@ -59,7 +57,7 @@ fn parse_line(line: &LogLine<'_>) -> Result<(u64, String), LogError> {
     let address = line.column("remote_addr")?;
     let canonical = address.parse::<IpAddr>().map(|ip| ip.to_canonical().to_string());
     let address = canonical.unwrap_or_else(|_| address.into_owned());
-    Ok((unix_micros(&line.column("time_local")?)?, address))
+    Ok((line.time(None)?, address))
 }
 
 #[cfg(test)]

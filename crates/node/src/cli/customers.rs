@@ -8,10 +8,11 @@ use std::{
 
 use serde::Deserialize;
 use tidegate_core::policy::PolicySet;
+use tidegate_customers::{Customers, Directory, Needs, Report};
 use tidegate_limiter::config::MAX_FILE_BYTES;
 use tidegate_node::{
     config::{CustomersConfig, NodeConfig},
-    customers::{self, Customers, Directory, Needs, Report},
+    customers,
 };
 use tidegate_system::files::directory_of;
 
@@ -85,14 +86,15 @@ pub(super) fn load(
     policies: &PolicySet,
 ) -> Result<(Customers, PolicySet), CliError> {
     let failed = |error| CliError::usage(format_args!("cannot read {}: {error}", config.source));
-    let directory = Arc::new(Directory::new(config));
+    let directory = Arc::new(Directory::new(&config.keys));
     let read = customers::read_all(
         &config.source,
         &directory,
         Needs::of(policies.clone().into(), None).into(),
     );
     let reading = runtime()?.block_on(read).map_err(failed)?;
-    let Report { invalid, warnings, .. } = reading.commit(false, 0, |_| ()).map_err(failed)?;
+    let Report { invalid, warnings, .. } =
+        reading.commit(false, 0, |_| ()).map_err(|error| failed(error.into()))?;
 
     if invalid.count > 0 {
         print_error(&format_args!("warning: {} has {invalid}", config.source));

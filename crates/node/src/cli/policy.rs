@@ -15,10 +15,11 @@ use tidegate_core::{
     },
     time::ClusterTime,
 };
+use tidegate_customers::Customers;
 use tidegate_node::{
     api::http::{DescribedRequest, Gateway},
     config::{EnvoyConfig, NodeConfig, parse_flag},
-    customers::{Customers, ignored_customer_header},
+    customers::ignored_customer_header,
     jwt::TokenVerifier,
     policies::{PolicyTexts, Strictness, read_path},
     policy_summary::{patterns_text, window_text},

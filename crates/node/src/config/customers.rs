@@ -2,17 +2,15 @@
 
 use std::{fmt, path::PathBuf};
 
+use tidegate_customers::KeySettings;
+
 /// The settings in `[customers]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomersConfig {
     /// Where the rows are.
     pub source: CustomerSource,
-    /// The attribute, and the column, that finds a row.
-    pub by: String,
-    /// Whether that column has the SHA-256 digest of the key in hex, rather than the key.
-    pub is_hashed: bool,
-    /// Whether a key without a row is checked like a request without a key, rather than denied.
-    pub allows_unknown_keys: bool,
+    /// How a request finds its row.
+    pub keys: KeySettings,
 }
 
 /// The source of a customer directory. `Display` omits credentials.

@@ -7,9 +7,7 @@ use std::{
 
 use tempfile::NamedTempFile;
 use tidegate_core::policy::PolicySet;
-
-use super::{Customers, Directory, Needs, Reading, reading::Extent, source::read_file};
-use crate::config::{CustomerSource, CustomersConfig};
+use tidegate_customers::{Customers, Directory, Extent, KeySettings, Needs, Reading};
 
 const POLICIES: &str = "[[policy]]\nname = 'plan'\nkey = ['customer']\ntier.pro = {}\n\
     limit = [{ name = 'monthly', quota = 10, window = 'month', anchor = 'since' }]";
@@ -20,20 +18,12 @@ pub(crate) fn fuzz_file(bytes: &[u8]) {
         LazyLock::new(|| PolicySet::parse(POLICIES).expect("they are valid").into());
     let file = NamedTempFile::new().expect("a file can be made");
     fs::write(&file, bytes).expect("it can be written");
-    let source = CustomerSource::File(file.path().into());
-    let config = CustomersConfig {
-        source,
-        by: "api_key".into(),
-        is_hashed: false,
-        allows_unknown_keys: false,
-    };
-    let directory = Arc::new(Directory::new(&config));
+    let directory = Arc::new(Directory::new(&KeySettings::default()));
 
     let has_changed = || {
         let mut reading =
             Reading::begin(&directory, Extent::All, Needs::of(Arc::clone(&PARSED), None).into());
-        let report =
-            read_file(file.path(), &mut reading).and_then(|()| reading.commit(false, 0, |_| ()));
+        let report = reading.read_file(file.path()).and_then(|()| reading.commit(false, 0, |_| ()));
         report.ok().map(|report| report.has_changed)
     };
     let first = has_changed();

@@ -1,37 +1,75 @@
-//! The customer directory, which turns a request into a customer and its terms before anything is matched.
-//!
-//! 1. `source` reads a CSV file or a query, and `parser` validates each row.
-//! 2. A [`Reading`] collects the rows that differ from the `Snapshot` in force.
-//! 3. `commit` decides which of them apply, and gives the [`Directory`] its next snapshot.
-//! 4. Each API looks its requests up through [`Customers`], without waiting for anything.
-//! 5. `cache` keeps a copy, for a start while the source is down.
+//! The sources of a node's customer directory. The directory itself is in `tidegate_customers`.
 
-pub use commit::Report;
-pub use directory::Directory;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tidegate_core::policy::{CUSTOMER, DirectoryOutline};
+use tidegate_customers::{Directory, Extent, Needs, ReadError, Reading};
+use tokio::task;
+
+use crate::{
+    config::{CustomerSource, IdentityConfig},
+    policies::SourceError,
+};
+
+#[cfg(feature = "postgres")]
+pub(crate) use database::{ChangeFeed, Replay};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use fuzzing::fuzz_file;
-pub use lookup::{AttributeText, CustomerRow, Customers};
-pub use needs::Needs;
-pub use reading::{InvalidRows, Reading};
-pub use source::read_all;
-#[cfg(feature = "postgres")]
-pub(crate) use source::{ChangeFeed, Replay};
-pub use warnings::ignored_customer_header;
 
-pub(crate) mod cache;
-mod cells;
-mod commit;
-mod directory;
+#[cfg(feature = "postgres")]
+mod database;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
-mod lookup;
-mod needs;
-mod parser;
-mod reading;
-mod rows;
-mod snapshot;
-mod source;
-mod staged;
-#[cfg(test)]
-mod tests;
-mod warnings;
+#[cfg(feature = "postgres")]
+mod types;
+
+impl From<ReadError> for SourceError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Unavailable(text) => Self::Unreachable(text),
+            ReadError::Invalid(text) => Self::Wrong(text),
+        }
+    }
+}
+
+/// Reads all rows, and validates them for `needs`. Nothing changes until the result is committed.
+pub fn read_all<'a>(
+    source: &'a CustomerSource,
+    directory: &'a Arc<Directory>,
+    needs: Arc<Needs>,
+) -> BoxFuture<'a, Result<Reading, SourceError>> {
+    Box::pin(async move {
+        let reading = Reading::begin(directory, Extent::All, needs);
+        match source {
+            CustomerSource::File(path) => {
+                let path = path.clone();
+                in_background(reading, move |reading| reading.read_file(&path)).await
+            }
+            #[cfg(feature = "postgres")]
+            CustomerSource::Postgres(queries) => database::read_all(queries, reading).await,
+        }
+    })
+}
+
+/// Continues a read on a thread that serves no checks.
+async fn in_background(
+    mut reading: Reading,
+    work: impl FnOnce(&mut Reading) -> Result<(), ReadError> + Send + 'static,
+) -> Result<Reading, SourceError> {
+    let continued = task::spawn_blocking(move || work(&mut reading).map(|()| reading));
+    Ok(continued.await.map_err(|panic| SourceError::Wrong(panic.to_string()))??)
+}
+
+/// Warns if a gateway names customers in a header that nobody has declared trustworthy.
+pub fn ignored_customer_header(
+    outline: &DirectoryOutline,
+    identity: &IdentityConfig,
+) -> Option<String> {
+    let is_read = identity.headers.iter().any(|header| header.attribute == CUSTOMER);
+    (is_read && outline.adds(CUSTOMER) && !identity.trusted_attributes.iter().any(|name| name == CUSTOMER)).then(|| {
+        "`identity.headers.customer` names no customer, because a visitor may have set that header: if your gateway \
+         always sets or removes it, add \"customer\" to `identity.trusted_attributes`, or else remove the setting"
+            .to_owned()
+    })
+}

@@ -3,6 +3,7 @@
 use std::{fs::File, path::Path};
 
 use tidegate_cluster::transport;
+use tidegate_customers::cache;
 use tidegate_limiter::{
     config::{CertificateFiles, StoreBackend},
     internal::check_state_directory,
@@ -14,10 +15,7 @@ use super::{
     parts::{listener_tls, token_verifier},
     policies,
 };
-use crate::{
-    config::{CustomerSource, NodeConfig},
-    customers::cache,
-};
+use crate::config::{CustomerSource, NodeConfig};
 
 /// Validates the files that `config` references, without opening connections or writing anything.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {

@@ -8,6 +8,7 @@ use tidegate_core::{
     ids::Secret,
     policy::{Limit, PolicySet},
 };
+use tidegate_customers::Customers;
 use tidegate_limiter::{
     AdjustmentError, LimiterControl,
     fleet::{Fleet, ResolvedCaller},
@@ -24,10 +25,7 @@ use super::{
     policies::NodePolicies,
     reload::{ListenerCertificate, TokenFile, TokenKeys},
 };
-use crate::{
-    api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, Readiness},
-    customers::Customers,
-};
+use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, Readiness};
 
 /// The parts of a node that `listen.admin` reads.
 pub(super) struct NodeStatus {

@@ -1,41 +1,38 @@
-//! Applies policies to an access log, as one node with no faults would, to show whom they would deny.
-//!
-//! The engine's clock jumps from one request to the next, so idle time costs nothing.
+//! Applies policies to access logs, as one node with no faults would, to show whom they would deny and what callers need.
 
 use std::{
-    io::{self, BufRead},
-    path::Path,
+    io,
+    path::{Path, PathBuf},
 };
 
-use rand::{SeedableRng as _, rngs::Xoshiro256PlusPlus};
-use tidegate_access_log::LogError;
+use tidegate_access_log::{LogError, LogFormat, has_whole_seconds};
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject, Decision, PlanError, Purpose},
-    engine::{
-        CheckPlan, Completion, Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse,
-    },
-    ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
-    lock::OneThread,
     policy::{Attributes, PolicySet},
-    store::{RecordTable, TableFull},
-    time::{ClusterTime, MonoTime, StoreTime},
+    store::TableFull,
 };
+use tidegate_customers::Customers;
 
-use crate::workload::access_log::MAX_LOG_BYTES;
-use log::MAX_REQUESTS;
+use coverage::Coverage;
+use log::{MAX_REQUESTS, Request, RequestLog};
+use names::CallerNames;
+use node::{LoneNode, MAX_RECORDS, SECRET};
 use tally::Tally;
 
-pub use summary::{CallerDenials, PolicyDenials, ReplaySummary};
+pub use summary::{CallerDenials, LimitUsage, PolicyDenials, ReplaySummary};
 
+mod coverage;
+mod customers;
+mod demand;
 mod log;
+mod names;
+mod node;
 mod summary;
 mod tally;
+#[cfg(test)]
+mod tests;
 
-const SECRET: Secret = Secret([0; 16]);
-/// The maximum number of counts that have not expired.
-const MAX_RECORDS: usize = 10_000_000;
-/// The records that are examined for expiry after each request.
-const SWEEP_BUDGET: usize = 32;
+/// How many requests pass between two reports of progress.
+const PROGRESS_STEP: usize = 100_000;
 
 /// A log cannot be replayed.
 #[derive(Debug, thiserror::Error)]
@@ -49,123 +46,136 @@ pub enum ReplayError {
     TooManyRecords(#[from] TableFull),
     #[error("no method and path")]
     NotARequest,
+    #[error(
+        "--field: no request has a value for `{attribute}` in that column; the first line has: {known}"
+    )]
+    EmptyField { attribute: String, known: String },
+    #[error("{0}")]
+    Customers(String),
+    #[error("{}: {error}", path.display())]
+    InFile { path: PathBuf, error: Box<Self> },
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Replays a log in the common or combined format. The summary names the `top` most denied callers.
-pub fn replay(policies: &PolicySet, log: &Path, top: usize) -> Result<ReplaySummary, ReplayError> {
-    replay_text(policies, tidegate_text::open(log, MAX_LOG_BYTES)?, top)
+impl ReplayError {
+    fn in_file(self, path: &Path) -> Self {
+        Self::InFile { path: path.into(), error: self.into() }
+    }
 }
 
-fn replay_text(
+/// How to read the logs, and what to report.
+#[derive(Debug, Default)]
+pub struct ReplayOptions {
+    /// The format of the logs.
+    pub format: LogFormat,
+    /// Attributes, `time` and `status`, each with the column that has it.
+    pub fields: Vec<(String, String)>,
+    /// The attributes that no request has, although the log cannot show that.
+    pub without: Vec<String>,
+    /// A customer directory: a CSV file, or a TOML file with a `[customers]` table.
+    pub customers: Option<PathBuf>,
+    /// How many of the most denied callers to name.
+    pub top: usize,
+}
+
+/// How far a long replay has come, in requests.
+#[derive(Debug, Clone, Copy)]
+pub enum ReplayProgress {
+    /// This many have been read.
+    Read(usize),
+    /// So many have been decided, of this total.
+    Decided(usize, usize),
+}
+
+/// Replays logs as one. The path `-` is standard input.
+pub fn replay(
     policies: &PolicySet,
-    text: impl BufRead,
-    top: usize,
+    logs: &[PathBuf],
+    options: &ReplayOptions,
+    progress: impl Fn(ReplayProgress),
 ) -> Result<ReplaySummary, ReplayError> {
-    let (requests, skipped) = log::read(text)?;
-    let (first, last) = requests.first().zip(requests.last()).ok_or(ReplayError::Empty)?;
+    let mut warnings = Vec::new();
+    let (customers, policies) = match &options.customers {
+        Some(path) => customers::load(path, policies, &mut warnings)?,
+        None => (Customers::default(), policies.clone()),
+    };
 
-    // A policy that cannot tell the log's callers apart would deny them all, or have their checks rejected.
-    let (testable, untested): (Vec<_>, Vec<_>) =
-        policies.policies.iter().cloned().partition(|policy| log::can_test(policy));
-    let policies = &PolicySet::new(testable);
+    let mut log = RequestLog::new(&policies, customers.by(), options);
+    for path in logs {
+        let skipped = log.read(path, &progress).map_err(|error| error.in_file(path))?;
+        warnings.extend(skipped.map(|text| format!("{}: {text}", path.display())));
+    }
+    let span = log.finish()?;
 
-    let mut node = LoneNode::new(first.at);
-    let mut tally = Tally::default();
-    for request in &requests {
-        let attributes = request.attributes();
-        policies.set_time(ClusterTime(request.at));
-        let decision = node.check(policies, request.at, &attributes)?;
-        tally.count(policies, request.at, &attributes, decision);
+    let coverage = Coverage::new(&log, &customers, &options.without);
+    let (tested, untested) = coverage.split(&policies);
+    warnings.extend(coverage.warnings(&tested));
+    if has_whole_seconds(log.requests().iter().map(|request| request.at)) {
+        warnings.extend(spread(&mut log, &tested, &customers));
     }
 
-    let mut summary = tally.summary(policies, (first.at, last.at), top);
-    summary.untested = untested.iter().map(|policy| policy.name.to_string()).collect();
-    summary.warnings.extend(skipped);
+    let mut node = LoneNode::new(span.0);
+    let mut tally = Tally::new(&tested, CallerNames::new(customers.by(), &options.fields));
+    for (done, request) in (1..).zip(log.requests()) {
+        with_attributes(&log, request, &customers, |attributes| {
+            let result = node.check(&tested, request.at, attributes)?;
+            if let (Ok(decision), Some(status)) = (&result, request.status)
+                && decision.allowed
+            {
+                node.refund(&tested, request.at, decision, status)?;
+            }
+            tally.count(request, attributes, result);
+            Ok::<_, ReplayError>(())
+        })?;
+        if done % PROGRESS_STEP == 0 {
+            progress(ReplayProgress::Decided(done, log.requests().len()));
+        }
+    }
+
+    let mut summary = tally.summary(span, options.top);
+    summary.untested = untested.iter().map(|(policy, _)| policy.clone()).collect();
+    summary.missing = untested.into_iter().collect();
+    summary.warnings.extend(warnings);
     Ok(summary)
 }
 
-/// An engine and its store.
-struct LoneNode {
-    engine: Engine<OneThread>,
-    store: RecordTable,
-    /// The Unix time of its start, in microseconds.
-    start: u64,
+/// Calls `with` on a request's attributes, including those from the directory.
+fn with_attributes<T>(
+    log: &RequestLog<'_>,
+    request: &Request,
+    customers: &Customers,
+    with: impl FnOnce(&Attributes<'_>) -> T,
+) -> T {
+    let logged = log.attributes(request);
+    with(&customers.find(&logged).added_to(&logged))
 }
 
-impl LoneNode {
-    fn new(start: u64) -> Self {
-        let id = NodeId::new("replay", "replay").expect("the names are valid");
-        let settings = EngineSettings::new(Incarnation { id, boot: Boot(1) });
-        let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
-        let engine = Engine::new(settings, MonoTime(0), ClusterTime(start), random);
-        let store = RecordTable::new(MAX_RECORDS, StoreEpoch(1));
-        Self { engine: engine.expect("the default settings are valid"), store, start }
+/// Spaces the requests within each second if a limit would notice their bunching, and then returns a warning.
+fn spread(log: &mut RequestLog<'_>, policies: &PolicySet, customers: &Customers) -> Option<String> {
+    let mut names = Vec::new();
+    let mut fine = Vec::new();
+    for policy in &policies.policies {
+        let limits = policy.limits.iter().filter(|limit| coverage::needs_finer_clock(limit));
+        names.extend(limits.clone().map(|limit| format!("{}/{}", policy.name, limit.name)));
+        fine.extend(limits.take(1).map(|_| policy));
+    }
+    if fine.is_empty() {
+        return None;
     }
 
-    /// Performs the store calls that earlier checks have left, such as those that write bans.
-    fn run_background_calls(
-        &mut self,
-        policies: &PolicySet,
-        now: MonoTime,
-        at: StoreTime,
-    ) -> Result<(), ReplayError> {
-        while let Some(StoreCall { request, pending }) = self.engine.poll_store(policies, now) {
-            let response = match request {
-                StoreRequest::Command(command) => {
-                    StoreResponse::Command(self.store.apply(&command, at)?)
-                }
-                StoreRequest::Shard(_, call) => {
-                    StoreResponse::Shard(self.store.call_shard(&call, at))
-                }
-                StoreRequest::Page(page) => StoreResponse::Page(self.store.read_page(page, at)),
-            };
-            self.engine.handle_store(policies, now, pending, Ok(response));
-        }
-        self.store.sweep_lazily(at, SWEEP_BUDGET);
-        Ok(())
-    }
-
-    /// Decides a request at Unix time `at`. The inner error is one that a node would respond with.
-    fn check(
-        &mut self,
-        policies: &PolicySet,
-        at: u64,
-        attributes: &Attributes<'_>,
-    ) -> Result<Result<Decision, PlanError>, ReplayError> {
-        let now = MonoTime(at - self.start);
-        self.run_background_calls(policies, now, StoreTime(at))?;
-
-        let subjects = [CheckSubject { attributes, cost: 1 }];
-        // A log does not say how long a request took.
-        let options = CheckOptions { takes_no_slots: true, ..CheckOptions::default() };
-        let limits = match CheckLimits::find(policies, &SECRET, &subjects, &options) {
-            Ok(limits) => limits,
-            Err(error) => return Ok(Err(error)),
-        };
-
-        let (mut command, mut pending) =
-            match self.engine.plan(limits, &SECRET, now, &subjects, Purpose::Charge, &options) {
-                CheckPlan::Send(command, pending) => (command, pending),
-                CheckPlan::Replayed(decision) => return Ok(Ok(*decision)),
-                CheckPlan::Unmatched | CheckPlan::Unlimited => {
-                    return Ok(Ok(Decision::unlimited()));
-                }
-                CheckPlan::IdempotencyMismatch => unreachable!("the check has no idempotency key"),
-            };
-        loop {
-            let reply = self.store.apply(&command, StoreTime(at))?;
-            match self.engine.complete(now, pending, Ok(reply), &[]) {
-                Completion::Decided(decision) => return Ok(Ok(decision)),
-                Completion::Retry(next, still) => (command, pending) = (next, still),
-                Completion::IdempotencyMismatch => unreachable!("the check has no idempotency key"),
-            }
-        }
-    }
+    // By caller, or one caller's burst would squeeze together the requests of all others.
+    log.spread(|log, request| {
+        with_attributes(log, request, customers, |attributes| {
+            let policy = fine.iter().find(|policy| policy.applies_to(attributes));
+            policy.map_or(0, |policy| policy.caller(&SECRET, attributes).0[0])
+        })
+    });
+    Some(format!(
+        "the log has whole seconds, so each caller's requests are spread evenly within their second. Real bursts may \
+         cause more denials under {}: log milliseconds to test those",
+        names.join(", ")
+    ))
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,6 @@
 //! The result of a replay, as text or JSON.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
 
@@ -17,14 +17,20 @@ pub struct ReplaySummary {
     pub requests: u64,
     /// The requests that at least one policy denies.
     pub denied: u64,
+    /// Those of them whose key is not in the customer directory.
+    pub unknown_keys: u64,
     /// The policies that matched a request, in file order.
     pub policies: Vec<PolicyDenials>,
+    /// The demand on each of their limits, by tier.
+    pub usage: Vec<LimitUsage>,
     /// The most denied callers, in descending order.
     pub callers: Vec<CallerDenials>,
     /// The policies that matched no request.
     pub never_matched: Vec<String>,
-    /// The policies that were left out, because a log lacks their key or billing date.
+    /// The policies that were left out, because the log cannot test them.
     pub untested: Vec<String>,
+    /// The attributes that the log lacks for each of those. Without any, it has no limit that counts requests.
+    pub missing: BTreeMap<String, Vec<String>>,
     /// Skipped lines, and limits that the log cannot test.
     pub warnings: Vec<String>,
 }
@@ -44,10 +50,35 @@ pub struct PolicyDenials {
     pub denied_callers: usize,
 }
 
+/// The peak demand of one tier's callers on one limit. A caller's peak is the most that it asked for in any window.
+#[derive(Debug, Serialize)]
+pub struct LimitUsage {
+    /// The policy's name.
+    pub policy: String,
+    /// The limit's name.
+    pub limit: String,
+    /// `None` for callers without one of the policy's tiers.
+    pub tier: Option<String>,
+    /// The tier's quota, or `None` if it is unlimited. Overrides and the directory can give a caller another.
+    pub quota: Option<u64>,
+    /// The number of callers.
+    pub callers: usize,
+    /// The median of their peaks.
+    pub median: u64,
+    /// The 99th percentile.
+    pub p99: u64,
+    /// The highest peak.
+    pub max: u64,
+    /// The callers that this limit denies at least once, each under its own quota.
+    pub denied_callers: usize,
+    /// Whether the log is shorter than the window, so that the figures are lower bounds.
+    pub is_partial: bool,
+}
+
 /// The denials of one caller under one policy.
 #[derive(Debug, Serialize)]
 pub struct CallerDenials {
-    /// Its key, such as `ip=203.0.113.7`.
+    /// Its key, such as `ip=203.0.113.7`. A credential is replaced by the start of its SHA-256.
     pub caller: String,
     /// The policy's name.
     pub policy: String,
@@ -61,13 +92,7 @@ pub struct CallerDenials {
 
 impl fmt::Display for ReplaySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first, last, requests, denied, .. } = self;
-        let share = percent(100.0 * *denied as f64 / *requests as f64);
-        writeln!(
-            f,
-            "{denied} of {requests} requests would be denied ({share}), from {first} to {last}."
-        )?;
-
+        self.write_totals(f)?;
         if !self.policies.is_empty() {
             writeln!(f)?;
             let rows = self.policies.iter().map(|row| {
@@ -77,6 +102,7 @@ impl fmt::Display for ReplaySummary {
             });
             table(f, &["policy", "requests", "denied", "callers", "denied callers"], rows)?;
         }
+        self.write_usage(f)?;
         if !self.callers.is_empty() {
             writeln!(f)?;
             let rows = self.callers.iter().map(|row| {
@@ -98,11 +124,81 @@ impl fmt::Display for ReplaySummary {
         if !self.never_matched.is_empty() {
             writeln!(f, "\nPolicies that never matched: {}", self.never_matched.join(", "))?;
         }
-        if !self.untested.is_empty() {
+        self.write_untested(f)
+    }
+}
+
+impl ReplaySummary {
+    fn write_totals(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { first, last, requests, denied, unknown_keys, .. } = self;
+        if self.policies.is_empty() && self.never_matched.is_empty() {
+            return writeln!(
+                f,
+                "No policy can be tested on these {requests} requests, from {first} to {last}."
+            );
+        }
+        let share = percent(100.0 * *denied as f64 / *requests as f64);
+        let by = if self.untested.is_empty() { "" } else { " by the tested policies" };
+        writeln!(
+            f,
+            "{denied} of {requests} requests would be denied{by} ({share}), from {first} to {last}."
+        )?;
+        if *unknown_keys > 0 {
             writeln!(
                 f,
-                "\nNot tested, because a log has only `ip`, `method` and `route`: {}",
-                self.untested.join(", ")
+                "{unknown_keys} of those have a key that is not in the customer directory."
+            )?;
+        }
+        Ok(())
+    }
+
+    fn write_usage(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.usage.is_empty() {
+            return Ok(());
+        }
+        writeln!(f, "\nEach caller's usage in its busiest window, including denied requests:\n")?;
+        let rows = self.usage.iter().map(|row| {
+            let names = [
+                format!("{}/{}{}", row.policy, row.limit, if row.is_partial { " *" } else { "" }),
+                row.tier.clone().unwrap_or_else(|| "-".into()),
+                row.quota.map_or_else(|| "unlimited".into(), |quota| quota.to_string()),
+            ];
+            let counts =
+                [row.callers as u64, row.median, row.p99, row.max, row.denied_callers as u64];
+            names.into_iter().chain(counts.map(|it| it.to_string())).collect()
+        });
+        table(
+            f,
+            &["limit", "tier", "quota", "callers", "median", "p99", "max", "denied callers"],
+            rows,
+        )?;
+        if self.usage.iter().any(|row| row.is_partial) {
+            writeln!(
+                f,
+                "\n* The log is shorter than this window, so a whole window may have more usage and denials."
+            )?;
+        }
+        Ok(())
+    }
+
+    fn write_untested(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.untested.is_empty() {
+            writeln!(f, "\nNot tested:")?;
+        }
+        for policy in &self.untested {
+            match &self.missing[policy][..] {
+                [] => writeln!(
+                    f,
+                    "- {policy}: a log has neither durations, costs nor request limits"
+                )?,
+                names => writeln!(f, "- {policy}: the log has no `{}`", names.join("`, `"))?,
+            }
+        }
+        if let Some(name) = self.missing.values().flatten().next() {
+            writeln!(
+                f,
+                "Name a column with `--field {name}=COLUMN`, add `--customers FILE` if the directory has it, or\n\
+                 add `--without {name}` if your requests have none."
             )?;
         }
         Ok(())

@@ -1,71 +1,95 @@
-//! Counts the requests and denials of a replay, by policy and caller.
+//! Counts the requests, denials and demand of a replay, by policy and caller.
 
-use std::{borrow::Cow, cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap};
 
+use hashbrown::HashMap;
 use jiff::Timestamp;
 use tidegate_core::{
-    check::{Decision, PlanError},
+    check::{Decision, PlanError, Reason},
     ids::Caller,
-    policy::{Algorithm, Attributes, IPV6_PREFIX, KeyPrefix, Policy, PolicySet, counted_address},
+    policy::{Adjustment, Attributes, MatchBudget, Policy, PolicySet},
 };
 
-use super::{CallerDenials, PolicyDenials, ReplaySummary, SECRET};
+use super::{
+    CallerDenials, LimitUsage, PolicyDenials, ReplaySummary, coverage::is_countable,
+    demand::Demand, log::Request, names::CallerNames, node::SECRET,
+};
 
-#[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct Tally<'a> {
+    policies: &'a PolicySet,
+    names: CallerNames,
     requests: u64,
     denied: u64,
+    unknown_keys: u64,
     /// How many checks a node would reject as invalid, and the first reason.
     rejected: Option<(u64, PlanError)>,
-    policies: BTreeMap<Box<str>, BTreeMap<Caller, CallerTally>>,
+    /// By the policy's name.
+    callers: HashMap<&'a str, HashMap<Caller, CallerTally<'a>>>,
 }
 
 #[derive(Default)]
-struct CallerTally {
+struct CallerTally<'a> {
     requests: u64,
     denied: u64,
     /// The caller's name, and the time.
     first_denial: Option<(String, u64)>,
+    limits: Vec<LimitTally<'a>>,
 }
 
-impl Tally {
+/// A caller's requests under one limit, while it was in one tier.
+#[derive(Default)]
+struct LimitTally<'a> {
+    /// The limit's index, and the tier.
+    group: (usize, Option<&'a str>),
+    demand: Demand,
+    is_denied: bool,
+}
+
+impl<'a> Tally<'a> {
+    pub(super) fn new(policies: &'a PolicySet, names: CallerNames) -> Self {
+        let callers = HashMap::new();
+        Self { policies, names, requests: 0, denied: 0, unknown_keys: 0, rejected: None, callers }
+    }
+
     pub(super) fn count(
         &mut self,
-        policies: &PolicySet,
-        at: u64,
+        request: &Request,
         attributes: &Attributes<'_>,
         result: Result<Decision, PlanError>,
     ) {
-        let decision = result.unwrap_or_else(|error| {
-            self.rejected.get_or_insert((0, error)).0 += 1;
-            Decision::unlimited()
-        });
         self.requests += 1;
+        let decision = match result {
+            Ok(decision) => decision,
+            Err(error) => {
+                self.rejected.get_or_insert((0, error)).0 += 1;
+                return;
+            }
+        };
         self.denied += u64::from(!decision.allowed || decision.shadow);
+        if decision.reason == Some(Reason::UnknownKey) {
+            self.unknown_keys += 1;
+            return;
+        }
 
-        for policy in policies.matching(attributes) {
-            let callers = self.policies.entry(policy.name.clone()).or_default();
+        let policies = self.policies.candidates(attributes).map(|at| &self.policies.policies[at]);
+        for policy in policies.filter(|policy| policy.applies_to(attributes)) {
+            let callers = self.callers.entry(&policy.name).or_default();
             let caller = callers.entry(policy.caller(&SECRET, attributes)).or_default();
-            caller.requests += 1;
-
-            let mut verdicts = decision.limits.iter().chain(&decision.hidden);
-            if verdicts.any(|verdict| !verdict.allowed && verdict.policy.name == policy.name) {
-                caller.denied += 1;
-                caller.first_denial.get_or_insert_with(|| (caller_name(policy, attributes), at));
+            if caller.count(policy, request, attributes, &decision) {
+                caller
+                    .first_denial
+                    .get_or_insert_with(|| (self.names.of(policy, attributes), request.at));
             }
         }
     }
 
-    pub(super) fn summary(
-        mut self,
-        policies: &PolicySet,
-        (first, last): (u64, u64),
-        top: usize,
-    ) -> ReplaySummary {
-        let (requests, denied) = (self.requests, self.denied);
+    /// `first` and `last` are the times of the log.
+    pub(super) fn summary(mut self, (first, last): (u64, u64), top: usize) -> ReplaySummary {
+        let Self { requests, denied, unknown_keys, .. } = self;
         let mut summary = ReplaySummary {
             requests,
             denied,
+            unknown_keys,
             first: time(first),
             last: time(last),
             ..ReplaySummary::default()
@@ -76,20 +100,20 @@ impl Tally {
             ));
         }
 
-        for policy in &policies.policies {
+        for policy in &self.policies.policies {
             let name = policy.name.to_string();
-            let Some(callers) = self.policies.remove(&policy.name) else {
+            let Some(callers) = self.callers.remove(&*policy.name) else {
                 summary.never_matched.push(name);
                 continue;
             };
-            summary.warnings.extend(untested_limits(policy));
+            summary.usage.extend(usage(policy, callers.values(), last - first));
 
             let mut row = PolicyDenials {
                 policy: name.clone(),
                 callers: callers.len(),
                 ..PolicyDenials::default()
             };
-            for CallerTally { requests, denied, first_denial } in callers.into_values() {
+            for CallerTally { requests, denied, first_denial, .. } in callers.into_values() {
                 row.requests += requests;
                 row.denied += denied;
                 if let Some((caller, at)) = first_denial {
@@ -112,29 +136,84 @@ impl Tally {
     }
 }
 
-/// Warns of each limit that a log cannot test.
-fn untested_limits(policy: &Policy) -> impl Iterator<Item = String> {
-    let untested = policy
-        .limits
-        .iter()
-        .filter(|limit| limit.algorithm == Algorithm::Concurrency || limit.unit.is_some());
-    untested.map(|limit| {
-        format!(
-            "limit \"{}/{}\" is not tested: a log has neither durations nor costs",
-            policy.name, limit.name
-        )
+impl<'a> CallerTally<'a> {
+    /// Adds a request, and returns whether the policy has denied it.
+    fn count(
+        &mut self,
+        policy: &'a Policy,
+        request: &Request,
+        attributes: &Attributes<'_>,
+        decision: &Decision,
+    ) -> bool {
+        let verdicts = decision.limits.iter().chain(&decision.hidden);
+        let mut denials = verdicts.filter(|it| !it.allowed && it.policy.name == policy.name);
+        let tier = policy.applied_tier(attributes).map(|tier| &*tier.name);
+        let cost = policy.cost_factor(attributes, &mut MatchBudget::unlimited());
+
+        for (index, limit) in policy.limits.iter().enumerate().filter(|(_, it)| is_countable(it)) {
+            let group = (index, tier);
+            let at = self.limits.iter().position(|it| it.group == group).unwrap_or_else(|| {
+                self.limits.reserve_exact(1);
+                self.limits.push(LimitTally { group, ..LimitTally::default() });
+                self.limits.len() - 1
+            });
+            let own = &mut self.limits[at];
+            own.is_denied |= denials.clone().any(|verdict| verdict.limit().name == limit.name);
+
+            let is_free = |status| limit.free_statuses.iter().any(|free| free.matches(status));
+            if !request.status.is_some_and(is_free) {
+                let window = limit.window.at_anchor(policy.anchor_of(limit, attributes));
+                own.demand.add(limit.algorithm, window, request.at, cost.into());
+            }
+        }
+
+        let is_denied = denials.next().is_some();
+        self.requests += 1;
+        self.denied += u64::from(is_denied);
+        is_denied
+    }
+}
+
+/// One row for each of a policy's limits and tiers that has callers. `span` is the log's length in microseconds.
+fn usage<'a>(
+    policy: &Policy,
+    callers: impl Iterator<Item = &'a CallerTally<'a>>,
+    span: u64,
+) -> impl Iterator<Item = LimitUsage> {
+    let mut groups: BTreeMap<_, (Vec<u64>, usize)> = BTreeMap::new();
+    for tally in callers.flat_map(|caller| &caller.limits) {
+        let (peaks, denied) = groups.entry(tally.group).or_default();
+        peaks.push(tally.demand.peak);
+        *denied += usize::from(tally.is_denied);
+    }
+
+    groups.into_iter().map(move |((index, tier), (mut peaks, denied_callers))| {
+        peaks.sort_unstable();
+        let percentile = |rank: usize| peaks[(peaks.len() * rank).div_ceil(100) - 1];
+        let limit = &policy.limits[index];
+        LimitUsage {
+            policy: policy.name.to_string(),
+            limit: limit.name.to_string(),
+            tier: tier.map(String::from),
+            quota: quota_of(policy, index, tier),
+            callers: peaks.len(),
+            median: percentile(50),
+            p99: percentile(99),
+            max: percentile(100),
+            denied_callers,
+            is_partial: span < limit.window.nominal_length().0,
+        }
     })
 }
 
-fn caller_name(policy: &Policy, attributes: &Attributes<'_>) -> String {
-    let KeyPrefix { ipv4, ipv6 } = policy.key_prefix;
-    let part = |(name, value): (&str, Cow<'_, str>)| {
-        let network =
-            counted_address(&value, ipv4, ipv6.unwrap_or(IPV6_PREFIX)).filter(|_| name == "ip");
-        format!("{name}={}", network.map_or(value, Cow::Owned))
-    };
-    let parts: Vec<_> = policy.identity(attributes).into_iter().map(part).collect();
-    if parts.is_empty() { "everyone".into() } else { parts.join(" ") }
+/// A limit's quota in a tier, or `None` if that is unlimited.
+fn quota_of(policy: &Policy, index: usize, tier: Option<&str>) -> Option<u64> {
+    let tier = policy.tiers.iter().find(|own| Some(&*own.name) == tier);
+    match tier.and_then(|tier| tier.quotas.of(index)) {
+        None => Some(policy.limits[index].quota),
+        Some(Adjustment::Quota(at)) => Some(policy.limit(at as usize).quota),
+        Some(Adjustment::Unlimited) => None,
+    }
 }
 
 fn time(micros: u64) -> String {

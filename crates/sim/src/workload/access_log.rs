@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use serde::Deserialize;
-use tidegate_access_log::{LogFormat, LogLine, LogLines, unix_micros};
+use tidegate_access_log::{
+    Field, LogFormat, LogLine, LogLines, has_whole_seconds, spread_over_seconds,
+};
 use tidegate_core::policy::{IPV6_PREFIX, counted_address, parse_address};
 
 use super::{
@@ -11,14 +13,11 @@ use super::{
     recording::{RecordingReader, cost},
 };
 
-/// The maximum size of a log.
-pub(crate) const MAX_LOG_BYTES: u64 = 4 << 30;
-
 /// A load's `log` table: the files, their format and the columns to read.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessLog {
-    format: String,
+    format: Option<String>,
     /// One file for each region, by the region's name.
     #[serde(default)]
     files: BTreeMap<String, String>,
@@ -33,7 +32,8 @@ pub struct AccessLog {
 impl AccessLog {
     /// Reads the files, which are relative to `dir`. The recording begins with the first request of any of them.
     pub fn read(&self, dir: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
-        let format: LogFormat = self.format.parse().map_err(RecordingError::Format)?;
+        let format: LogFormat =
+            self.format.as_deref().unwrap_or("auto").parse().map_err(RecordingError::Format)?;
         let files: Vec<(Option<&str>, &String)> = match (&self.file, &self.region) {
             (Some(file), Some(_)) if self.files.is_empty() => vec![(None, file)],
             (None, None) if !self.files.is_empty() => {
@@ -42,14 +42,13 @@ impl AccessLog {
             _ => return Err(RecordingError::AmbiguousFiles),
         };
         let mut reader = RecordingReader::new(regions);
-        let time_column = self.time.as_deref().unwrap_or(format.time_column());
+        let caller = self.caller.as_deref().map(|name| (name, Field::usual(name)));
         for (region, file) in files {
             let path = dir.join(file);
             let mut read = || -> Result<Option<String>, RecordingError> {
-                let mut lines =
-                    LogLines::new(tidegate_text::open(&path, MAX_LOG_BYTES)?, format.clone());
-                while let Some(found) =
-                    lines.next_with(|line| self.request(&mut reader, line, time_column, region))?
+                let mut lines = LogLines::new(tidegate_access_log::open(&path)?, format.clone());
+                while let Some(found) = lines
+                    .next_with(|line| self.request(&mut reader, line, caller.as_ref(), region))?
                 {
                     found.map_or(Ok(()), |request| reader.push(request))?;
                 }
@@ -68,6 +67,9 @@ impl AccessLog {
         if recording.requests.is_empty() {
             return Err(RecordingError::Empty);
         }
+        if let Some(name) = self.caller.as_ref().filter(|_| recording.callers == ["-"]) {
+            recording.warnings.push(format!("no request has `{name}`, so all count as one caller"));
+        }
         recording.logged_at = recording.requests.iter().map(|request| request.at).min();
         normalize_times(&mut recording.requests);
         Ok(recording)
@@ -78,12 +80,12 @@ impl AccessLog {
         &self,
         reader: &mut RecordingReader<'_>,
         line: &LogLine<'_>,
-        time_column: &str,
+        caller: Option<&(&str, Field)>,
         region_of_file: Option<&str>,
     ) -> Result<Option<RecordedRequest>, RecordingError> {
         let column =
             |name: &Option<String>| name.as_ref().map(|name| line.column(name)).transpose();
-        let at = unix_micros(&line.column(time_column)?)?;
+        let at = line.time(self.time.as_deref())?;
         let region_of_line = column(&self.region)?;
         let region = reader.region(region_of_line.as_deref().or(region_of_file).unwrap_or(""))?;
         let cost = match column(&self.cost)?.as_deref() {
@@ -91,10 +93,12 @@ impl AccessLog {
             Some("0" | "-" | "") => return Ok(None),
             Some(text) => cost(text)?,
         };
-        let caller = match column(&self.caller)?.as_deref() {
+        let caller = match caller.map(|(name, field)| field.read(line).ok_or(name)) {
             None => 0,
-            Some("") => reader.caller("-")?,
-            Some(text) => reader.caller(&caller_name(text))?,
+            Some(Ok(text)) => reader.caller(&caller_name(&text))?,
+            // Requests without a value share one caller, as in a node, unless the column is misspelled.
+            Some(Err(name)) if Field::is_known(name) => reader.caller("-")?,
+            Some(Err(name)) => line.column(name).map(|_| reader.caller("-"))??,
         };
         Ok(Some(RecordedRequest { at, region, caller, cost }))
     }
@@ -118,13 +122,9 @@ fn caller_name(text: &str) -> String {
 /// If the log has one-second resolution, each region's requests are spread evenly over their second. Otherwise they
 /// would all arrive before any replication could happen.
 fn normalize_times(requests: &mut [RecordedRequest]) {
-    const SECOND: u64 = 1_000_000;
-    if requests.iter().all(|request| request.at % SECOND == 0) {
+    if has_whole_seconds(requests.iter().map(|request| request.at)) {
         requests.sort_by_key(|request| (request.at, request.region));
-        for same in requests.chunk_by_mut(|a, b| (a.at, a.region) == (b.at, b.region)) {
-            let count = same.len() as u64;
-            (0..).zip(same).for_each(|(n, request)| request.at += n * SECOND / count);
-        }
+        spread_over_seconds(requests, |request| &mut request.at, |request| request.region.into());
     }
     requests.sort_by_key(|request| request.at);
     let first = requests.first().map_or(0, |request| request.at);

@@ -105,11 +105,12 @@ fn merges_access_logs_across_regions() {
     let nginx =
         "format = 'nginx', files = { eu = 'eu.log', us = 'us.log' }, caller = 'remote_addr'";
     let expected = vec![(0, 0, 1, 1), (500, 0, 1, 1), (1_000, 1, 0, 1), (2_000, 0, 0, 1)];
-    assert_eq!(requests(nginx), Ok(expected));
+    assert_eq!(requests(nginx), Ok(expected.clone()));
+    assert_eq!(requests("files = { eu = 'eu.log', us = 'us.log' }, caller = 'ip'"), Ok(expected));
     let json = "format = 'json', file = 'all.json', time = 'ts', region = 'at', cost = 'n'";
     assert_eq!(requests(json), Ok(vec![(0, 1, 0, 7)]));
     for (log, expected) in [
-        (nginx.replace("remote_addr", "ip"), "eu.log: line 1: unknown column `ip`"),
+        (nginx.replace("remote_addr", "addr"), "eu.log: line 1: unknown column `addr`"),
         (nginx.replace("eu =", "mars ="), "unknown region `mars`"),
         (json.replace("region = 'at', ", ""), "`file` and the column `region`"),
     ] {

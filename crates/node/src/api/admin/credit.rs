@@ -11,6 +11,7 @@ use tidegate_core::{
     engine::CreditOutcome,
     policy::{Algorithm, MAX_QUOTA},
 };
+use tidegate_customers::Customers;
 use tidegate_limiter::{
     fleet::{Fleet, QueryError},
     internal::UtcTime,
@@ -28,7 +29,6 @@ use crate::{
         http::{errors::to_problem, key_and_body, keywords::Scope, parse_body},
     },
     audit::Actor,
-    customers::Customers,
 };
 
 #[derive(Deserialize, ToSchema)]

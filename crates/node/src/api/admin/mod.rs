@@ -16,6 +16,7 @@ use tidegate_core::{
     ids::Secret,
     policy::{Limit, PolicySet},
 };
+use tidegate_customers::Customers;
 use tidegate_limiter::{
     AdjustmentError,
     fleet::{Fleet, ResolvedCaller},
@@ -31,7 +32,7 @@ use tidegate_webhook::Webhooks;
 use utoipa::OpenApi;
 
 use super::openapi;
-use crate::{audit::Actor, customers::Customers};
+use crate::audit::Actor;
 
 pub use tidegate_limiter::{
     NodeProblem, ProblemKind,

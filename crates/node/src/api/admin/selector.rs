@@ -11,6 +11,7 @@ use tidegate_core::{
         PolicySet, QUOTA_PREFIX, RequestLimit, attribute, credential_forms,
     },
 };
+use tidegate_customers::{CustomerRow, Customers};
 use tidegate_limiter::{
     bounds::MAX_ATTRIBUTES,
     fleet::{Fleet, ResolvedCaller},
@@ -26,7 +27,6 @@ use crate::{
         http::{errors::to_problem, json::LimitObject},
     },
     audit::AuditEvent,
-    customers::{CustomerRow, Customers},
 };
 
 pub(super) type Labels = BTreeMap<String, String>;

@@ -4,6 +4,7 @@ use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, QuotaSource, RequestLimit, attribute};
+use tidegate_customers::Customers;
 use tidegate_limiter::{
     Decision, RateLimiter as _, UsageError,
     fleet::{CallerUse, Fleet, ResolvedCaller},
@@ -19,13 +20,10 @@ use super::{
         request_limits, tier_warning, unknown_caller,
     },
 };
-use crate::{
-    api::http::{
-        errors::to_problem,
-        json::LimitObject,
-        usage::{PolicyUsage, Usage},
-    },
-    customers::Customers,
+use crate::api::http::{
+    errors::to_problem,
+    json::LimitObject,
+    usage::{PolicyUsage, Usage},
 };
 
 const MAX_CALLERS: usize = 32;

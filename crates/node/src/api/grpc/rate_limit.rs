@@ -9,6 +9,7 @@ use tidegate_core::{
     policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
+use tidegate_customers::CustomerRow;
 use tidegate_envoy::{
     call::GrpcCall,
     descriptors::{self, capped, code, cost_of, mode_of, to_unit, whole_seconds},
@@ -34,7 +35,6 @@ use crate::{
         choose_route, headers,
     },
     audit::{Actor, AuditEvent},
-    customers::CustomerRow,
 };
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(

@@ -7,11 +7,11 @@ use tidegate_core::{
     check::Purpose,
     policy::{Attributes, PolicySet, RequestLimit},
 };
+use tidegate_customers::CustomerRow;
 use tidegate_limiter::{CheckRequest, RateLimiter};
 use tidegate_listener::problem::HttpProblem;
 
 use super::Api;
-use crate::customers::CustomerRow;
 
 impl<L: RateLimiter> Api<L> {
     fn unix_millis(&self) -> u64 {

@@ -9,6 +9,7 @@ use axum::{
     routing::{any, get, post},
 };
 use tidegate_core::ids::RegionName;
+use tidegate_customers::Customers;
 use tidegate_limiter::{RateLimiter, telemetry::TraceSpan};
 use tidegate_listener::{
     Connections, HttpService, Listener, connections, direct::DirectEndpoints, method_not_allowed,
@@ -17,10 +18,7 @@ use tidegate_listener::{
 use tidegate_system::secret::BearerToken;
 
 use super::openapi;
-use crate::{
-    customers::Customers,
-    telemetry::{TraceHeaders, Tracer},
-};
+use crate::telemetry::{TraceHeaders, Tracer};
 
 pub use authorize::{DescribedRequest, Gateway};
 

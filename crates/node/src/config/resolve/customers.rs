@@ -1,5 +1,6 @@
 //! `[customers]`: the customer directory.
 
+use tidegate_customers::KeySettings;
 use tidegate_limiter::{bounds::name_error, config::Resolver};
 
 use crate::config::{CustomerSource, CustomersConfig, raw::CustomersTable};
@@ -34,9 +35,11 @@ pub(super) fn read_customers(
     };
     Some(CustomersConfig {
         source: source?,
-        by: by?,
-        is_hashed: is_hashed?,
-        allows_unknown_keys: allows_unknown_keys?,
+        keys: KeySettings {
+            by: by?,
+            is_hashed: is_hashed?,
+            allows_unknown_keys: allows_unknown_keys?,
+        },
     })
 }
 

@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tidegate_customers::cache;
+use tidegate_system::files;
 use tokio::{
     task,
     time::{self, Instant},
@@ -10,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::{NodeCustomers, PAUSE_FACTOR, RETRY_INTERVAL, Task};
-use crate::customers::cache;
 
 /// The pause between saves: a minute for a million keys.
 const SAVE_PAUSE_PER_KEY: Duration = Duration::from_micros(60);
@@ -22,18 +23,19 @@ impl NodeCustomers {
         loop {
             tokio::select! {
                 biased;
-                () = self.directory.is_unsaved.notified() => {}
+                () = self.is_unsaved.notified() => {}
                 () = stop.cancelled() => return,
             }
             let (began, file, directory) =
                 (Instant::now(), path.clone(), Arc::clone(&self.directory));
-            let written = task::spawn_blocking(move || cache::write(&file, &directory)).await;
+            let write = move || files::replace(&file, |out| cache::write(out, &directory));
+            let written = task::spawn_blocking(write).await;
             let error = written.unwrap_or_else(|panic| Err(panic.into())).err();
             if let Some(error) = &error {
                 if stop.is_cancelled() {
                     return warn!("{} lacks the last changes: {error}", path.display());
                 }
-                self.directory.is_unsaved.notify_one();
+                self.is_unsaved.notify_one();
             }
             let text = error.map(|it| {
                 format!("cannot write {}, so a restart needs the source: {it}", path.display())

@@ -2,12 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tidegate_customers::Reading;
 use tokio::time::{self, Instant};
 
 use super::{Announce, FullRead, NodeCustomers, Task};
 use crate::{
     config::{CustomerQueries, CustomerSource},
-    customers::{ChangeFeed, Reading, Replay},
+    customers::{ChangeFeed, Replay},
     policies::source::PostgresConnection,
 };
 

@@ -14,6 +14,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tidegate_core::policy::{Attributes, DirectoryOutline, PolicySet};
+use tidegate_customers::{Change, Customers, Directory, Needs, Reading, Report, cache};
 use tidegate_limiter::{
     LimiterControl, ProblemKind, internal::CustomerDirectory, telemetry::MetricsSample,
 };
@@ -27,7 +28,7 @@ use tracing::{info, warn};
 
 use crate::{
     config::{CustomerSource, CustomersConfig, IdentityConfig, NodeConfig},
-    customers::{self, Customers, Directory, Needs, Reading, Report, cache},
+    customers,
     policies::SourceError,
 };
 
@@ -76,6 +77,8 @@ pub(super) struct NodeCustomers {
     identity: IdentityConfig,
     pub(super) directory: Arc<Directory>,
     copy: Option<PathBuf>,
+    /// Signals that the copy lacks a change.
+    is_unsaved: Arc<Notify>,
     /// Why each task last failed, or which rows it left out.
     problems: Mutex<BTreeMap<Task, String>>,
     /// The needs of the last full read that has ended, whatever its result.
@@ -98,7 +101,7 @@ impl NodeCustomers {
         let config = node.customers.clone()?;
         let copy = node.limiter.state_dir.path().map(|path| path.join(cache::FILE));
         let saved = copy.as_deref().and_then(|path| {
-            let saved = cache::read(path, &config, policies);
+            let saved = cache::read(path, &config.keys, policies);
             if let Some(error) =
                 saved.as_ref().err().filter(|it| it.kind() != io::ErrorKind::NotFound)
             {
@@ -107,10 +110,11 @@ impl NodeCustomers {
             saved.ok()
         });
         Some(Arc::new(Self {
-            directory: saved.unwrap_or_else(|| Directory::new(&config).into()),
+            directory: saved.unwrap_or_else(|| Directory::new(&config.keys).into()),
             config,
             identity: node.identity.clone(),
             copy,
+            is_unsaved: Arc::default(),
             problems: Mutex::default(),
             attempted: watch::Sender::new(None),
             last_read: watch::Sender::new(None),
@@ -256,11 +260,15 @@ impl NodeCustomers {
         accepts_held: bool,
         announce: &Announce,
     ) -> Result<(Report, Option<String>), SourceError> {
-        let announce = Arc::clone(announce);
+        let (announce, is_unsaved) = (Arc::clone(announce), Arc::clone(&self.is_unsaved));
+        let on_change = move |change: Change<'_>| match change {
+            Change::Outline(outline) => announce(outline),
+            Change::Rows => is_unsaved.notify_one(),
+        };
         let commit = move || {
             let reading = read?;
             let since = reading.next_since.clone();
-            Ok((reading.commit(accepts_held, clock::unix_millis(), &*announce)?, since))
+            Ok((reading.commit(accepts_held, clock::unix_millis(), on_change)?, since))
         };
         let committed: Result<(Report, _), SourceError> = task::spawn_blocking(commit)
             .await

@@ -6,13 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
+use tidegate_customers::Customers;
 use tidegate_limiter::fleet::{Fleet, ListedOverride, OverrideEffect};
 use tidegate_listener::response;
 
-use crate::{
-    api::admin::{json_body::JsonBody, selector::as_attributes},
-    customers::Customers,
-};
+use crate::api::admin::{json_body::JsonBody, selector::as_attributes};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidegate_core::policy::{PolicySet, parse_address};
+use tidegate_customers::{CustomerRow, Customers};
 use tidegate_listener::{problem::HttpProblem, request::HeaderList};
 
 use super::{
@@ -10,10 +11,7 @@ use super::{
     header_reader::{EscapedHeaders, HeaderReader},
     original::OriginalRequest,
 };
-use crate::{
-    api::http::attributes::AttributePairs,
-    customers::{CustomerRow, Customers},
-};
+use crate::api::http::attributes::AttributePairs;
 
 /// A request as an operator describes it.
 pub struct DescribedRequest<'a> {

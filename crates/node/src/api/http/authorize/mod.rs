@@ -16,6 +16,7 @@ use tidegate_core::{
     check::{Decision, Reason},
     policy::{API_KEY, CUSTOMER, MatchBudget, PolicySet},
 };
+use tidegate_customers::{CustomerRow, Customers};
 use tidegate_limiter::{
     Attempt, CheckRequest, RateLimiter,
     bounds::value_error,
@@ -32,12 +33,7 @@ use super::{
     attributes::{AttributePairs, borrowed},
     query,
 };
-use crate::{
-    api::http::errors::to_problem,
-    config::AttributeHeader,
-    customers::{CustomerRow, Customers},
-    telemetry::TraceHeaders as _,
-};
+use crate::{api::http::errors::to_problem, config::AttributeHeader, telemetry::TraceHeaders as _};
 
 use header_reader::{EscapedHeaders, HeaderReader};
 use original::OriginalRequest;

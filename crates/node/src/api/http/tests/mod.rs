@@ -200,7 +200,7 @@ fn api<L: RateLimiter>(limiter: Arc<L>) -> Api<L> {
         limiter,
         region: RegionName::new("eu").unwrap(),
         gateway: Gateway::new(identity, None, Arc::default(), SystemClock::start()),
-        customers: crate::customers::Customers::default(),
+        customers: tidegate_customers::Customers::default(),
         unix_now: Arc::new(|| NOW),
         is_ready: None,
         tracer: None,

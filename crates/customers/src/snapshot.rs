@@ -2,13 +2,13 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use super::{
+use crate::{
     cells::{Columns, REPLACED_AT, cell, push_cell},
     rows::{Digest, Row, RowState, Rows},
 };
 
 /// Changing one key among a million copies about 250 rows.
-pub(super) const SHARDS: usize = 4_096;
+pub(crate) const SHARDS: usize = 4_096;
 /// How long a replaced or removed row is kept. No idempotency key lasts longer.
 const FORMER_MILLIS: u64 = 86_400_000;
 /// The most former versions of one row.
@@ -17,13 +17,13 @@ const MAX_VERSIONS: usize = 4;
 const MAX_FORMER_ROWS: usize = 5_000;
 
 #[inline]
-pub(super) fn shard_of(digest: &Digest) -> usize {
+pub(crate) fn shard_of(digest: &Digest) -> usize {
     usize::from(u16::from_le_bytes([digest[0], digest[1]])) % SHARDS
 }
 
 /// Rows by shard.
 #[derive(Clone)]
-pub(super) struct Table(pub(super) Vec<Arc<Rows>>);
+pub(crate) struct Table(pub(crate) Vec<Arc<Rows>>);
 
 impl Default for Table {
     fn default() -> Self {
@@ -34,29 +34,29 @@ impl Default for Table {
 
 impl Table {
     #[inline]
-    pub(super) fn shard(&self, digest: &Digest) -> &Rows {
+    pub(crate) fn shard(&self, digest: &Digest) -> &Rows {
         &self.0[shard_of(digest)]
     }
 
     #[inline]
-    pub(super) fn get(&self, digest: &Digest) -> Option<Row<'_>> {
+    pub(crate) fn get(&self, digest: &Digest) -> Option<Row<'_>> {
         self.shard(digest).get(digest)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         self.0.iter().flat_map(|rows| rows.iter())
     }
 
-    pub(super) fn count(&self, of: impl Fn(&Rows) -> usize) -> usize {
+    pub(crate) fn count(&self, of: impl Fn(&Rows) -> usize) -> usize {
         self.0.iter().map(|rows| of(rows)).sum()
     }
 
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).all(|(one, other)| Arc::ptr_eq(one, other))
     }
 
     /// Combines two tables that were both made from this one. Where both have changed a row, `newer` wins.
-    pub(super) fn merge(&self, older: &Self, newer: &Self) -> Self {
+    pub(crate) fn merge(&self, older: &Self, newer: &Self) -> Self {
         let merge = |((base, older), newer): ((&Arc<Rows>, &Arc<Rows>), &Arc<Rows>)| {
             if Arc::ptr_eq(base, newer) || Arc::ptr_eq(base, older) {
                 return Arc::clone(if Arc::ptr_eq(base, newer) { older } else { newer });
@@ -79,19 +79,19 @@ impl Table {
 
 /// The whole directory.
 #[derive(Clone, Default)]
-pub(super) struct Snapshot {
-    pub(super) columns: Columns,
+pub(crate) struct Snapshot {
+    pub(crate) columns: Columns,
     /// One row for each of the source's: its customer, and its cells other than terms. A row without a key has its
     /// customer's digest.
-    pub(super) keys: Table,
+    pub(crate) keys: Table,
     /// The terms of each customer.
-    pub(super) customers: Table,
+    pub(crate) customers: Table,
     /// The rows of both tables that were replaced or removed in the last day.
-    pub(super) former: Table,
+    pub(crate) former: Table,
 }
 
 /// When a former row stopped being in force, in Unix milliseconds.
-pub(super) fn replaced_at(row: Row<'_>) -> u64 {
+pub(crate) fn replaced_at(row: Row<'_>) -> u64 {
     cell(row.text, REPLACED_AT).and_then(|time| time.parse().ok()).unwrap_or(0)
 }
 
@@ -101,12 +101,12 @@ fn has_expired(row: Row<'_>, now: u64) -> bool {
 
 impl Snapshot {
     /// The rows that are held back.
-    pub(super) fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.keys.count(|rows| rows.held).max(self.customers.count(|rows| rows.held))
     }
 
     /// The former versions of a row that have not expired.
-    pub(super) fn versions(
+    pub(crate) fn versions(
         &self,
         digest: &Digest,
         now: u64,
@@ -116,24 +116,24 @@ impl Snapshot {
 }
 
 /// The rows that a commit replaces or removes.
-pub(super) struct Retired {
+pub(crate) struct Retired {
     shards: Vec<Rows>,
     now: u64,
 }
 
 impl Retired {
-    pub(super) fn new(now: u64) -> Self {
+    pub(crate) fn new(now: u64) -> Self {
         Self { shards: (0..SHARDS).map(|_| Rows::default()).collect(), now }
     }
 
-    pub(super) fn push(&mut self, row: Row<'_>) {
+    pub(crate) fn push(&mut self, row: Row<'_>) {
         let mut text = String::new();
         push_cell(&mut text, REPLACED_AT, &self.now.to_string());
         self.shards[shard_of(row.digest)].push(row.digest, RowState::Good, &(text + row.text));
     }
 
     /// Adds these rows to the `former` ones. If `sweeps`, expired rows also leave the shards that gain none.
-    pub(super) fn add_to(self, former: &Table, sweeps: bool) -> Table {
+    pub(crate) fn add_to(self, former: &Table, sweeps: bool) -> Table {
         let Self { shards, now } = self;
         let add = |(known, new): (&Arc<Rows>, Rows)| {
             if new.len() == 0 && !(sweeps && known.iter().any(|row| has_expired(row, now))) {

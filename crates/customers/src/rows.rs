@@ -3,16 +3,16 @@
 use hashbrown::HashTable;
 
 /// A keyed hash of a key or of a customer's name. A key itself is never kept.
-pub(super) type Digest = [u8; 16];
+pub(crate) type Digest = [u8; 16];
 
 /// The byte of a digest that is 0 for a key, and 1 for a customer.
-pub(super) const KIND_BYTE: usize = 2;
+pub(crate) const KIND_BYTE: usize = 2;
 /// The bytes before a row's text: its digest, its state, and the text's length.
-pub(super) const HEAD_BYTES: usize = size_of::<Digest>() + size_of::<u8>() + size_of::<u16>();
+pub(crate) const HEAD_BYTES: usize = size_of::<Digest>() + size_of::<u8>() + size_of::<u16>();
 
 /// How a row relates to the source. Copies store these numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RowState {
+pub(crate) enum RowState {
     /// It is as the source last stated it without a fault.
     Good = 0,
     /// A customer's rows have a fault, and have never been good.
@@ -24,44 +24,44 @@ pub(super) enum RowState {
 }
 
 impl RowState {
-    pub(super) const ALL: [Self; 4] =
+    pub(crate) const ALL: [Self; 4] =
         [Self::Good, Self::Provisional, Self::Held, Self::HeldRevocation];
 
-    pub(super) const fn is_held(self) -> bool {
+    pub(crate) const fn is_held(self) -> bool {
         matches!(self, Self::Held | Self::HeldRevocation)
     }
 }
 
 /// One row.
 #[derive(Clone, Copy)]
-pub(super) struct Row<'a> {
+pub(crate) struct Row<'a> {
     /// Its offset in the buffer.
-    pub(super) at: u32,
-    pub(super) digest: &'a Digest,
-    pub(super) state: RowState,
+    pub(crate) at: u32,
+    pub(crate) digest: &'a Digest,
+    pub(crate) state: RowState,
     /// Its [cells](super::cells).
-    pub(super) text: &'a str,
+    pub(crate) text: &'a str,
 }
 
 impl Row<'_> {
-    pub(super) const fn is_key(self) -> bool {
+    pub(crate) const fn is_key(self) -> bool {
         self.digest[KIND_BYTE] == 0
     }
 
-    pub(super) fn is_like(self, other: Self) -> bool {
+    pub(crate) fn is_like(self, other: Self) -> bool {
         (self.state, self.text) == (other.state, other.text)
     }
 }
 
 /// Rows, indexed by their digests.
 #[derive(Default)]
-pub(super) struct Rows {
+pub(crate) struct Rows {
     bytes: Vec<u8>,
     offsets: HashTable<u32>,
     /// How many are of keys.
-    pub(super) keys: usize,
+    pub(crate) keys: usize,
     /// How many are held back.
-    pub(super) held: usize,
+    pub(crate) held: usize,
 }
 
 /// A digest is uniformly distributed already. Its first bytes choose the shard, so this takes the last ones.
@@ -82,18 +82,18 @@ impl<'a> FromIterator<Row<'a>> for Rows {
 }
 
 impl Rows {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.offsets.len()
     }
 
     /// The rows as the cache stores them.
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
     /// The rows with this digest.
     #[inline]
-    pub(super) fn all(&self, digest: Digest) -> impl Iterator<Item = Row<'_>> {
+    pub(crate) fn all(&self, digest: Digest) -> impl Iterator<Item = Row<'_>> {
         let offsets = self.offsets.iter_hash(hash(&digest));
         offsets
             .filter(move |at| self.bytes[**at as usize..].starts_with(&digest))
@@ -101,13 +101,13 @@ impl Rows {
     }
 
     #[inline]
-    pub(super) fn get(&self, digest: &Digest) -> Option<Row<'_>> {
+    pub(crate) fn get(&self, digest: &Digest) -> Option<Row<'_>> {
         self.all(*digest).next()
     }
 
     /// The row at an offset.
     #[inline]
-    pub(super) fn row(&self, at: u32) -> Row<'_> {
+    pub(crate) fn row(&self, at: u32) -> Row<'_> {
         let (digest, rest) =
             self.bytes[at as usize..].split_first_chunk().expect("a row starts here");
         let (&[state, low, high], rest) = rest.split_first_chunk().expect("a row has a head");
@@ -120,12 +120,12 @@ impl Rows {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         self.offsets.iter().map(|at| self.row(*at))
     }
 
     /// Adds a row, beside any other with its digest.
-    pub(super) fn push(&mut self, digest: &Digest, state: RowState, text: &str) {
+    pub(crate) fn push(&mut self, digest: &Digest, state: RowState, text: &str) {
         let Self { bytes, offsets, keys, held } = self;
         let at = u32::try_from(bytes.len()).expect("the directory's bound keeps a shard small");
         let length = u16::try_from(text.len()).expect("the bounds on columns keep a row short");
@@ -141,7 +141,7 @@ impl Rows {
     }
 
     /// Replaces a good row's text. The old one stays in the buffer, so this suits only a read in progress.
-    pub(super) fn set(&mut self, digest: &Digest, text: &str) {
+    pub(crate) fn set(&mut self, digest: &Digest, text: &str) {
         let is_same = |at: &u32| self.bytes[*at as usize..].starts_with(digest);
         if let Ok(entry) = self.offsets.find_entry(hash(digest), is_same) {
             entry.remove();

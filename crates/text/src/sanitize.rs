@@ -1,6 +1,6 @@
 //! Sanitizes untrusted text for logs and admin responses.
 
-use tidegate_text::changes_layout;
+use crate::changes_layout;
 
 /// The number of characters after which text is truncated.
 pub const MAX_SANITIZED_CHARS: usize = 200;

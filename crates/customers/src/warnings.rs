@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use tidegate_core::policy::{
     CUSTOMER, DirectoryOutline, Policy, PolicySet, QUOTA_PREFIX, resembled_column,
 };
-use tidegate_system::sanitize::sanitize;
+use tidegate_text::sanitize::sanitize;
 
-use super::{
+use crate::{
     cells::{ColumnId, Columns, cells},
     needs::Needs,
     parser::{OF_REQUEST, ParsedRow},
 };
-use crate::config::IdentityConfig;
 
 /// A column with more distinct values is not compared with the policies.
 const MAX_VALUES: usize = 256;
@@ -20,7 +19,7 @@ const MAX_WARNINGS: usize = 10;
 
 /// The distinct values of the columns that policies compare with something.
 #[derive(Default)]
-pub(super) struct Samples(Vec<Sample>);
+pub(crate) struct Samples(Vec<Sample>);
 
 struct Sample {
     id: ColumnId,
@@ -29,7 +28,7 @@ struct Sample {
 }
 
 impl Samples {
-    pub(super) fn of(columns: &Columns, policies: &PolicySet) -> Self {
+    pub(crate) fn of(columns: &Columns, policies: &PolicySet) -> Self {
         let conditions = policies.policies.iter().flat_map(|policy| policy.conditions());
         let compared: BTreeSet<_> = conditions.map(|one| &*one.attribute).chain(["tier"]).collect();
         // Applications may name customers that have no row.
@@ -42,7 +41,7 @@ impl Samples {
         )
     }
 
-    pub(super) fn add(&mut self, row: &ParsedRow) {
+    pub(crate) fn add(&mut self, row: &ParsedRow) {
         for sample in self.0.iter_mut().filter(|sample| sample.values.len() <= MAX_VALUES) {
             let value = cells(&row.key).chain(cells(&row.terms)).find(|(id, _)| *id == sample.id);
             if let Some((_, value)) = value.filter(|(_, value)| !sample.values.contains(*value)) {
@@ -56,7 +55,7 @@ impl Samples {
     }
 }
 
-pub(super) fn of(
+pub(crate) fn of(
     needs: &Needs,
     outline: &DirectoryOutline,
     headings: &[String],
@@ -172,18 +171,5 @@ fn unsatisfied_conditions<'a>(
                 )
             })
         })
-    })
-}
-
-/// Warns if a gateway names customers in a header that nobody has declared trustworthy.
-pub fn ignored_customer_header(
-    outline: &DirectoryOutline,
-    identity: &IdentityConfig,
-) -> Option<String> {
-    let is_read = identity.headers.iter().any(|header| header.attribute == CUSTOMER);
-    (is_read && outline.adds(CUSTOMER) && !identity.trusted_attributes.iter().any(|name| name == CUSTOMER)).then(|| {
-        "`identity.headers.customer` names no customer, because a visitor may have set that header: if your gateway \
-         always sets or removes it, add \"customer\" to `identity.trusted_attributes`, or else remove the setting"
-            .to_owned()
     })
 }

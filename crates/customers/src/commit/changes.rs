@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use hashbrown::HashSet;
 
-use crate::customers::{
+use crate::{
     cells::{self, CUSTOMER_ID, Columns, Role},
     reading::{Extent, Reading},
     rows::{Digest, Row, RowState},

@@ -5,7 +5,7 @@
 
 use std::{
     fs::File,
-    io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _},
+    io::{self, BufRead as _, BufReader, BufWriter, Read, Write},
     path::Path,
     sync::Arc,
 };
@@ -13,20 +13,18 @@ use std::{
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{PolicySet, QUOTA_PREFIX};
-use tidegate_system::files;
 
-use super::{
+use crate::{
     cells::Columns,
-    directory::Directory,
+    directory::{Directory, KeySettings},
     needs::Needs,
     reading::{Extent, Reading},
     rows::{Digest, KIND_BYTE, RowState, Rows},
     snapshot::{SHARDS, Snapshot, Table, shard_of},
 };
-use crate::config::CustomersConfig;
 
 /// The file's name in the state directory.
-pub(crate) const FILE: &str = "customers.copy";
+pub const FILE: &str = "customers.copy";
 const VERSION: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -46,8 +44,8 @@ struct ColumnsV1 {
     limits: Vec<String>,
 }
 
-/// Atomically replaces the file. Only its owner can read it. Blocks.
-pub(crate) fn write(path: &Path, directory: &Directory) -> io::Result<()> {
+/// Writes the file's contents. Blocks.
+pub fn write(file: impl Write, directory: &Directory) -> io::Result<()> {
     let snapshot = {
         let _after_commit = directory.commit.lock();
         directory.snapshot.load_full()
@@ -61,35 +59,30 @@ pub(crate) fn write(path: &Path, directory: &Directory) -> io::Result<()> {
         columns: &snapshot.columns,
         rows: tables.map(|table| table.count(Rows::len)),
     };
-    files::replace(path, |file| {
-        let mut out = BufWriter::new(file);
-        serde_json::to_writer(&mut out, &header)?;
-        out.write_all(b"\n")?;
-        tables
-            .iter()
-            .flat_map(|table| &table.0)
-            .try_for_each(|rows| out.write_all(rows.bytes()))?;
-        out.flush()
-    })
+    let mut out = BufWriter::new(file);
+    serde_json::to_writer(&mut out, &header)?;
+    out.write_all(b"\n")?;
+    tables.iter().flat_map(|table| &table.0).try_for_each(|rows| out.write_all(rows.bytes()))?;
+    out.flush()
 }
 
 /// Reads the file, which must have been written with the same `by` and `hash`. Blocks.
-pub(crate) fn read(
+pub fn read(
     path: &Path,
-    config: &CustomersConfig,
+    settings: &KeySettings,
     policies: Arc<PolicySet>,
 ) -> io::Result<Arc<Directory>> {
     let mut file = BufReader::new(File::open(path)?);
     let mut line = String::new();
     file.read_line(&mut line)?;
     let Header { version, by, is_hashed, salt, columns, rows } = serde_json::from_str(&line)?;
-    if version > VERSION || (&by, is_hashed) != (&config.by, config.is_hashed) {
+    if version > VERSION || (&by, is_hashed) != (&settings.by, settings.is_hashed) {
         return Err(io::Error::other(
             "it was written for another `by` or `hash`, or by a later release",
         ));
     }
 
-    let directory = Directory { salt, ..Directory::new(config) };
+    let directory = Directory { salt, ..Directory::new(settings) };
     if version == 1 {
         let directory = Arc::new(directory);
         migrate(

@@ -3,10 +3,10 @@
 use std::{fmt, sync::Arc};
 
 use hashbrown::{HashMap, HashSet};
-use ring::digest::{SHA256, digest};
+use sha2::{Digest as _, Sha256};
 use tidegate_text::cell;
 
-use super::{
+use crate::{
     cells::{self, CUSTOMER_ID, ColumnId},
     directory::Directory,
     needs::Needs,
@@ -16,14 +16,24 @@ use super::{
     staged::{Flag, Staged},
     warnings::Samples,
 };
-use crate::policies::SourceError;
 
 const MAX_ROWS: usize = 20_000_000;
 const MAX_LISTED: usize = 10;
 
+/// A source cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// A file cannot be opened or read. Retrying may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The content is unusable until it changes.
+    #[error("{0}")]
+    Invalid(String),
+}
+
 /// Which rows a read returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub enum Extent {
     /// Every row, so the others have been deleted.
     All,
     /// Only those that have changed recently.
@@ -86,34 +96,34 @@ impl fmt::Display for InvalidRows {
 
 /// A read in progress.
 pub struct Reading {
-    pub(super) directory: Arc<Directory>,
+    pub(crate) directory: Arc<Directory>,
     /// The rows as they were before the source was asked.
-    pub(super) base: Arc<Snapshot>,
-    pub(super) extent: Extent,
-    pub(super) needs: Arc<Needs>,
+    pub(crate) base: Arc<Snapshot>,
+    pub(crate) extent: Extent,
+    pub(crate) needs: Arc<Needs>,
     /// Set once the header has arrived.
-    pub(super) parser: Option<RowParser>,
-    pub(super) keys: Staged,
-    pub(super) customers: Staged,
+    pub(crate) parser: Option<RowParser>,
+    pub(crate) keys: Staged,
+    pub(crate) customers: Staged,
     /// The customers with rows that lack a date, which another of their rows may have, and the keys of those rows.
     undated: HashMap<Digest, (Place, ColumnId, Vec<Digest>)>,
     /// A file's last row and its line, if that has no line ending. The file may have been cut within it.
-    pub(super) unterminated: Option<(Vec<String>, u64)>,
+    pub(crate) unterminated: Option<(Vec<String>, u64)>,
     rows: usize,
-    pub(super) valid_rows: usize,
+    pub(crate) valid_rows: usize,
     /// The latest row, to reuse its memory.
     row: ParsedRow,
-    pub(super) invalid: InvalidRows,
-    pub(super) samples: Samples,
+    pub(crate) invalid: InvalidRows,
+    pub(crate) samples: Samples,
     /// The keys and customers that the read should have had, but has not so far.
-    pub(crate) expected: HashSet<Digest>,
+    pub expected: HashSet<Digest>,
     /// A time, by the database's clock, from which a read of changes misses nothing that this one lacks.
-    pub(crate) next_since: Option<String>,
+    pub next_since: Option<String>,
 }
 
 impl Reading {
     /// Call this before asking the source, or a row that is committed in between would look deleted.
-    pub(super) fn begin(directory: &Arc<Directory>, extent: Extent, needs: Arc<Needs>) -> Self {
+    pub fn begin(directory: &Arc<Directory>, extent: Extent, needs: Arc<Needs>) -> Self {
         let base = directory.snapshot.load_full();
         Self {
             directory: Arc::clone(directory),
@@ -135,27 +145,23 @@ impl Reading {
         }
     }
 
-    /// `commas_group` says that a comma in a number is no decimal mark.
-    pub(super) fn set_header(
-        &mut self,
-        header: &[&str],
-        commas_group: bool,
-    ) -> Result<(), SourceError> {
+    /// Names the columns, before any row. `commas_group` says that a comma in a number is no decimal mark.
+    pub fn set_header(&mut self, header: &[&str], commas_group: bool) -> Result<(), ReadError> {
         let parser =
             RowParser::new(&self.directory.by, header, &self.base.columns, Arc::clone(&self.needs));
-        let mut parser = parser.map_err(|error| SourceError::Wrong(error.to_string()))?;
+        let mut parser = parser.map_err(|error| ReadError::Invalid(error.to_string()))?;
         parser.commas_group = commas_group;
         match self.extent {
             Extent::All => self.samples = Samples::of(&parser.columns, &self.needs.policies),
             Extent::Changes if parser.columns == self.base.columns => {}
             Extent::Changes => {
                 let message = "it has other columns than `customers.query`: select the same ones";
-                return Err(SourceError::Wrong(message.into()));
+                return Err(ReadError::Invalid(message.into()));
             }
         }
         match self.parser.replace(parser) {
             None => Ok(()),
-            Some(_) => Err(SourceError::Wrong("it has several results: write one SELECT".into())),
+            Some(_) => Err(ReadError::Invalid("it has several results: write one SELECT".into())),
         }
     }
 
@@ -169,21 +175,21 @@ impl Reading {
     }
 
     /// The row in force that has the key among these cells.
-    pub(super) fn known_key(&self, cells: &[&str]) -> Option<Digest> {
+    pub(crate) fn known_key(&self, cells: &[&str]) -> Option<Digest> {
         self.directory
             .digest_of_cell(self.key_of(cells))
             .filter(|digest| self.base.keys.get(digest).is_some())
     }
 
     /// Adds a row. `line` is its line in a file.
-    pub(super) fn add(&mut self, cells: &[&str], line: Option<u64>) -> Result<(), SourceError> {
+    pub fn add(&mut self, cells: &[&str], line: Option<u64>) -> Result<(), ReadError> {
         // Spreadsheets save blank rows.
         if cells.iter().all(|text| cell::value(text).is_empty()) {
             return Ok(());
         }
         self.rows += 1;
         if self.rows > MAX_ROWS {
-            return Err(SourceError::Wrong(format!(
+            return Err(ReadError::Invalid(format!(
                 "it has more than {MAX_ROWS} rows: leave out unused keys"
             )));
         }
@@ -203,7 +209,7 @@ impl Reading {
     }
 
     /// Adds a row of a copy, which has only the digest of its key.
-    pub(super) fn add_copied(&mut self, key: Digest, cells: &[&str]) {
+    pub(crate) fn add_copied(&mut self, key: Digest, cells: &[&str]) {
         self.add_hashed(Ok(Some(key)), cells, || Place::Unknown);
     }
 
@@ -300,7 +306,7 @@ impl Reading {
     }
 
     /// Keeps the last good version of a key's row, and the terms that this row may have given its customer.
-    pub(super) fn spare(&mut self, key: &Digest) {
+    pub(crate) fn spare(&mut self, key: &Digest) {
         self.keys.shard_mut(key).flag(key, Flag::Invalid);
         if let Some(name) =
             self.base.keys.get(key).and_then(|row| cells::cell(row.text, CUSTOMER_ID))
@@ -311,7 +317,7 @@ impl Reading {
     }
 
     /// Reports the customers that lack a date in all their rows. Those in `partial` have rows beyond this read.
-    pub(super) fn flag_undated(&mut self, partial: &HashSet<Digest>) {
+    pub(crate) fn flag_undated(&mut self, partial: &HashSet<Digest>) {
         let mut undated_rows: Vec<_> = self.undated.drain().collect();
         undated_rows.sort_unstable_by_key(|(_, (place, ..))| *place);
         for (customer, (place, date, keys)) in undated_rows {
@@ -337,8 +343,8 @@ impl Reading {
 
     /// The error of a full read without a valid row. Row-level security, a truncated file and a wrong `hash` all look like
     /// a business without customers.
-    pub(super) fn empty_error(&self) -> SourceError {
-        SourceError::Wrong(match self.invalid.listed.first() {
+    pub(crate) fn empty_error(&self) -> ReadError {
+        ReadError::Invalid(match self.invalid.listed.first() {
             Some((place, error)) => format!("all its rows are invalid. In {place}, {error}"),
             None => "it has no rows: check the query and row-level security, or add an unused key"
                 .into(),
@@ -357,9 +363,7 @@ fn place_of(key: &str, line: Option<u64>, is_digest: bool) -> Place {
         Some(line) => return Place::Line(line),
         None if key.is_empty() => None,
         None if is_digest => u32::from_str_radix(&key.trim_start_matches("\\x")[..8], 16).ok(),
-        None => {
-            digest(&SHA256, key.as_bytes()).as_ref().first_chunk().copied().map(u32::from_be_bytes)
-        }
+        None => Sha256::digest(key).first_chunk().copied().map(u32::from_be_bytes),
     };
     hash.map_or(Place::Unknown, Place::Hash)
 }

@@ -2,11 +2,9 @@ use std::{fs, sync::Arc};
 
 use tidegate_core::policy::{Lookup, PolicySet};
 
-use super::{
-    CustomerRow, Customers, Directory, Needs, Reading, Report, cache, reading::Extent,
-    source::read_file,
+use crate::{
+    CustomerRow, Customers, Directory, Extent, KeySettings, Needs, Reading, Report, cache,
 };
-use crate::config::{CustomerSource, CustomersConfig};
 
 mod model;
 
@@ -27,13 +25,8 @@ secret-2,globex,,2026-05-02,
 const ACME: &str = "customer=acme quota.monthly=5000 since=2026-03-17T09:30:00Z tier=pro";
 const DAY: u64 = 86_400_000;
 
-fn config(is_hashed: bool) -> CustomersConfig {
-    CustomersConfig {
-        source: CustomerSource::File("".into()),
-        by: "api_key".into(),
-        is_hashed,
-        allows_unknown_keys: false,
-    }
+fn config(is_hashed: bool) -> KeySettings {
+    KeySettings { is_hashed, ..KeySettings::default() }
 }
 
 fn parsed(policies: &str) -> Arc<PolicySet> {
@@ -49,7 +42,7 @@ fn begin_under(
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, text).unwrap();
     let mut reading = Reading::begin(directory, extent, Needs::of(parsed(policies), None).into());
-    read_file(file.path(), &mut reading).map_err(|error| error.to_string())?;
+    reading.read_file(file.path()).map_err(|error| error.to_string())?;
     Ok(reading)
 }
 
@@ -322,7 +315,7 @@ fn a_read_of_changes_decides_terms_only_with_all_rows_of_their_customer() {
 fn the_copy_restores_all_rows_without_their_keys() {
     let (directory, home) = (loaded(ROWS), tempfile::tempdir().unwrap());
     let path = home.path().join(cache::FILE);
-    cache::write(&path, &directory).unwrap();
+    cache::write(fs::File::create(&path).unwrap(), &directory).unwrap();
     let bytes = fs::read(&path).unwrap();
     assert!(!String::from_utf8_lossy(&bytes).contains("secret"));
 
@@ -460,7 +453,7 @@ fn another_encoding_harms_only_the_rows_that_it_changes() {
     fs::write(&file, rows).unwrap();
     let needs = Needs::of(parsed(POLICIES), None).into();
     let mut reading = Reading::begin(&directory, Extent::All, needs);
-    read_file(file.path(), &mut reading).unwrap();
+    reading.read_file(file.path()).unwrap();
 
     let invalid = reading.commit(false, 0, |_| ()).unwrap().invalid.to_string();
     assert!(

@@ -3,12 +3,12 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use tidegate_customers::{Directory, Extent, Needs, ReadError, Reading};
 use tokio_postgres::SimpleQueryMessage;
 
 use super::{in_background, types::ColumnType};
 use crate::{
     config::{CustomerQueries, PostgresServer},
-    customers::{Directory, Needs, Reading, reading::Extent},
     policies::{
         SourceError,
         source::{PostgresConnection, within},
@@ -139,7 +139,7 @@ fn add(
     reading: &mut Reading,
     messages: &[SimpleQueryMessage],
     types: &[ColumnType],
-) -> Result<(), SourceError> {
+) -> Result<(), ReadError> {
     for message in messages {
         match message {
             SimpleQueryMessage::RowDescription(columns) => {

@@ -7,10 +7,10 @@ use tidegate_core::policy::{CUSTOMER, PolicySet, QUOTA_PREFIX, spelled_as};
 /// What a read must provide.
 pub struct Needs {
     /// Rows are validated against these.
-    pub(super) policies: Arc<PolicySet>,
-    pub(super) names: BTreeSet<String>,
+    pub(crate) policies: Arc<PolicySet>,
+    pub(crate) names: BTreeSet<String>,
     /// Those that are billing dates.
-    pub(super) dates: BTreeSet<String>,
+    pub(crate) dates: BTreeSet<String>,
 }
 
 impl Needs {
@@ -29,14 +29,14 @@ impl Needs {
     }
 
     /// The used name that a heading stands for, if any.
-    pub(super) fn name_of(&self, heading: &str) -> Option<&str> {
+    pub(crate) fn name_of(&self, heading: &str) -> Option<&str> {
         self.names
             .get(spelled_as(heading, self.names.iter().map(String::as_str)))
             .map(String::as_str)
     }
 
     /// Whether a column belongs to the customer rather than to the key.
-    pub(super) fn is_term(&self, name: &str) -> bool {
+    pub(crate) fn is_term(&self, name: &str) -> bool {
         name == "tier" || name.starts_with(QUOTA_PREFIX) || self.dates.contains(name)
     }
 

@@ -8,7 +8,7 @@ use tidegate_core::policy::{
 };
 use tidegate_text::cell;
 
-use super::{
+use crate::{
     cells::{ColumnId, Columns, Role, cells, push_cell},
     needs::Needs,
 };
@@ -18,11 +18,11 @@ const MAX_COLUMNS: usize = 16;
 /// Labels are cut at this length, and two customers must not get the same one.
 const MAX_CELL_BYTES: usize = MAX_LABEL_BYTES;
 /// Attributes that describe the request rather than its sender. Columns with these names are ignored.
-pub(super) const OF_REQUEST: [&str; 5] = ["domain", "ip", "method", "remote_address", "route"];
+pub(crate) const OF_REQUEST: [&str; 5] = ["domain", "ip", "method", "remote_address", "route"];
 
 /// Why a header is unusable.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HeaderError {
+pub(crate) enum HeaderError {
     #[error(
         "it has no column `{0}`: name the key's column like that, or set `customers.by`. A file must not be empty, and its first row must be its header"
     )]
@@ -41,7 +41,7 @@ pub(super) enum HeaderError {
 
 /// Why a row is invalid.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RowError {
+pub(crate) enum RowError {
     #[error("it has neither a key nor a customer: leave out such rows")]
     NoKey,
     #[error("its key is not 64 hex digits: store the SHA-256 digest, or remove `customers.hash`")]
@@ -86,22 +86,22 @@ struct Field {
 
 /// The text of a valid row, by where it is kept.
 #[derive(Default)]
-pub(super) struct ParsedRow {
-    pub(super) key: String,
-    pub(super) terms: String,
+pub(crate) struct ParsedRow {
+    pub(crate) key: String,
+    pub(crate) terms: String,
 }
 
 /// Turns the cells of a source's rows into the text that the directory keeps.
-pub(super) struct RowParser {
-    pub(super) columns: Columns,
+pub(crate) struct RowParser {
+    pub(crate) columns: Columns,
     /// Describes only the source's columns.
-    pub(super) outline: DirectoryOutline,
-    pub(super) headings: Vec<String>,
+    pub(crate) outline: DirectoryOutline,
+    pub(crate) headings: Vec<String>,
     /// The positions of the key and the customer among the cells.
-    pub(super) key: usize,
-    pub(super) customer: Option<usize>,
+    pub(crate) key: usize,
+    pub(crate) customer: Option<usize>,
     /// Whether the source's commas cannot be decimal marks.
-    pub(super) commas_group: bool,
+    pub(crate) commas_group: bool,
     /// In the order of their IDs.
     fields: Vec<Field>,
     needs: Arc<Needs>,
@@ -109,7 +109,7 @@ pub(super) struct RowParser {
 
 impl RowParser {
     /// `known` has the columns of the rows in force.
-    pub(super) fn new(
+    pub(crate) fn new(
         by: &str,
         header: &[&str],
         known: &Columns,
@@ -175,7 +175,7 @@ impl RowParser {
     }
 
     /// The customer's cell, unless it may have moved. A key by itself has an empty one.
-    pub(super) fn customer_of<'a>(&self, cells: &[&'a str]) -> Option<&'a str> {
+    pub(crate) fn customer_of<'a>(&self, cells: &[&'a str]) -> Option<&'a str> {
         let at = self.customer?;
         let is_alone =
             (0..cells.len()).all(|at| at == self.key || cell::value(cells[at]).is_empty());
@@ -189,7 +189,7 @@ impl RowParser {
     }
 
     /// Replaces `row` with the values of these cells.
-    pub(super) fn parse(&self, cells: &[&str], row: &mut ParsedRow) -> Result<(), RowError> {
+    pub(crate) fn parse(&self, cells: &[&str], row: &mut ParsedRow) -> Result<(), RowError> {
         if cells.len() != self.headings.len() {
             return Err(RowError::Misaligned);
         }
@@ -236,7 +236,7 @@ impl RowParser {
     }
 
     /// The column of the date that a row's plan needs, if the row lacks one.
-    pub(super) fn missing_date(&self, row: &ParsedRow) -> Option<ColumnId> {
+    pub(crate) fn missing_date(&self, row: &ParsedRow) -> Option<ColumnId> {
         let filled = cells(&row.key).chain(cells(&row.terms));
         let mut dates = self.fields.iter().filter(|field| field.is_date);
         dates.clone().find(|date| filled.clone().all(|(id, _)| id != date.id))?;

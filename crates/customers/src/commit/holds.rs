@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 
 use super::changes::{Changes, KeyChange};
-use crate::customers::{
+use crate::{
     cells::{self, CUSTOMER_ID, Role},
     reading::Reading,
     rows::{Digest, RowState, Rows},

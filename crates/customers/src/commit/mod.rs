@@ -6,12 +6,11 @@ use hashbrown::HashSet;
 use tidegate_core::policy::DirectoryOutline;
 
 use super::{
-    reading::{Extent, InvalidRows, Reading},
+    reading::{Extent, InvalidRows, ReadError, Reading},
     rows::Digest,
     snapshot::{Retired, Snapshot, Table},
     warnings,
 };
-use crate::policies::SourceError;
 use build::Builder;
 use changes::Changes;
 
@@ -33,13 +32,20 @@ pub struct Report {
     /// Whether a read of changes had other terms for a customer, but not all of its rows.
     pub needs_full_read: bool,
     /// A sample of the keys and customers that are new or have new values.
-    pub(crate) updated: HashSet<Digest>,
+    pub updated: HashSet<Digest>,
+}
+
+/// A change that a commit is about to make. No check has seen it yet.
+pub enum Change<'a> {
+    /// The columns change. The policies must know a column before any check has it.
+    Outline(&'a Arc<DirectoryOutline>),
+    /// The rows change, so any copy must be saved again.
+    Rows,
 }
 
 impl Reading {
     /// Puts the rows in force. `accepts_held` applies the changes that earlier reads have held back, and `now` is in Unix
-    /// milliseconds. If the outline changes, `announce` gets it first, so that the policies know a column before any
-    /// check has it. May block.
+    /// milliseconds. May block.
     ///
     /// # Errors
     ///
@@ -48,10 +54,10 @@ impl Reading {
         mut self,
         accepts_held: bool,
         now: u64,
-        announce: impl FnOnce(&Arc<DirectoryOutline>),
-    ) -> Result<Report, SourceError> {
+        announce: impl Fn(Change<'_>),
+    ) -> Result<Report, ReadError> {
         if self.parser.is_none() {
-            return Err(SourceError::Wrong("it has no result: write one SELECT".into()));
+            return Err(ReadError::Invalid("it has no result: write one SELECT".into()));
         }
         self.decide_last_row(accepts_held)?;
         if self.extent == Extent::All && self.valid_rows == 0 {
@@ -92,14 +98,14 @@ impl Reading {
 
         let outline = Arc::new(next.columns.outline(&directory.by));
         if directory.outline().as_ref() != Some(&outline) {
-            announce(&outline);
+            announce(Change::Outline(&outline));
         }
         let has_changed = next.columns != live.columns
             || !next.keys.is_same(&live.keys)
             || !next.customers.is_same(&live.customers);
         // Before any check sees the change, so that a stop cannot come in between.
         if has_changed {
-            directory.is_unsaved.notify_one();
+            announce(Change::Rows);
         }
         directory.snapshot.store(next.into());
         *directory.outline.lock() = Some(outline);
@@ -120,7 +126,7 @@ impl Reading {
     }
 
     /// Adds a last row without a line ending, unless so much is missing that the file is probably still being written.
-    fn decide_last_row(&mut self, accepts_held: bool) -> Result<(), SourceError> {
+    fn decide_last_row(&mut self, accepts_held: bool) -> Result<(), ReadError> {
         let Some((cells, line)) = self.unterminated.take() else { return Ok(()) };
         let cells: Vec<_> = cells.iter().map(String::as_str).collect();
         let key = self.known_key(&cells);

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::File,
     sync::Arc,
 };
 
@@ -12,7 +13,7 @@ use rand::{
 };
 
 use super::{POLICIES, begin_under, config, customers, describe, parsed, resolve};
-use crate::customers::{Directory, cache, reading::Extent};
+use crate::{Directory, cache, reading::Extent};
 
 const TERMS: [&str; 3] = ["tier", "since", "quota.monthly"];
 const VALUES: [&[&str]; 3] =
@@ -293,7 +294,7 @@ fn run(seed: u64) {
                 seen.clone_from(&source);
             }
             2 if step > 0 => {
-                cache::write(copy.path(), &directory).unwrap();
+                cache::write(File::create(&copy).unwrap(), &directory).unwrap();
                 directory = cache::read(copy.path(), &config(false), parsed(POLICIES)).unwrap();
             }
             _ => {}

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use super::{
+use crate::{
     rows::{Digest, HEAD_BYTES, Row, RowState, Rows},
     snapshot::{Table, shard_of},
 };
 
 /// Why a read's text for a row does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flag {
+pub(crate) enum Flag {
     /// The row keeps its last good version.
     Invalid,
     /// The source has the key without a customer.
@@ -19,15 +19,15 @@ pub(super) enum Flag {
 }
 
 /// A read's rows in one shard.
-pub(super) struct StagedShard {
+pub(crate) struct StagedShard {
     /// The shard as it was before the source was asked.
-    pub(super) base: Arc<Rows>,
+    pub(crate) base: Arc<Rows>,
     /// Whether the read has had each good row of `base` as it is, by its offset divided by [`HEAD_BYTES`].
     confirmed: Vec<bool>,
     confirmed_count: usize,
     /// The other rows.
-    pub(super) changed: Rows,
-    pub(super) flags: HashMap<Digest, Flag>,
+    pub(crate) changed: Rows,
+    pub(crate) flags: HashMap<Digest, Flag>,
 }
 
 impl StagedShard {
@@ -36,17 +36,17 @@ impl StagedShard {
     }
 
     /// The text that the read has had for a digest so far.
-    pub(super) fn text(&self, digest: &Digest) -> Option<&str> {
+    pub(crate) fn text(&self, digest: &Digest) -> Option<&str> {
         let unchanged = || self.base.get(digest).filter(|row| self.is_confirmed(*row));
         self.changed.get(digest).or_else(unchanged).map(|row| row.text)
     }
 
     /// Whether the read has had a digest at all.
-    pub(super) fn has(&self, digest: &Digest) -> bool {
+    pub(crate) fn has(&self, digest: &Digest) -> bool {
         self.text(digest).is_some() || self.flags.contains_key(digest)
     }
 
-    pub(super) fn set(&mut self, digest: &Digest, text: &str) {
+    pub(crate) fn set(&mut self, digest: &Digest, text: &str) {
         let same =
             self.base.get(digest).filter(|row| (row.state, row.text) == (RowState::Good, text));
         match same.map(|row| row.at as usize / HEAD_BYTES) {
@@ -60,7 +60,7 @@ impl StagedShard {
     }
 
     /// A revocation outranks a fault.
-    pub(super) fn flag(&mut self, digest: &Digest, flag: Flag) {
+    pub(crate) fn flag(&mut self, digest: &Digest, flag: Flag) {
         let known = self.flags.entry(*digest).or_insert(flag);
         if flag == Flag::Revoked {
             *known = flag;
@@ -68,7 +68,7 @@ impl StagedShard {
     }
 
     /// Whether the read certainly leaves the shard as it is. A read that `is_full` removes the rows that it lacks.
-    pub(super) fn is_unchanged(&self, is_full: bool) -> bool {
+    pub(crate) fn is_unchanged(&self, is_full: bool) -> bool {
         self.changed.len() == 0
             && self.flags.is_empty()
             && (!is_full || self.confirmed_count == self.base.len())
@@ -76,10 +76,10 @@ impl StagedShard {
 }
 
 /// A read's rows in one table.
-pub(super) struct Staged(pub(super) Vec<StagedShard>);
+pub(crate) struct Staged(pub(crate) Vec<StagedShard>);
 
 impl Staged {
-    pub(super) fn new(base: &Table) -> Self {
+    pub(crate) fn new(base: &Table) -> Self {
         let stage = |base: &Arc<Rows>| StagedShard {
             base: Arc::clone(base),
             confirmed: Vec::new(),
@@ -90,11 +90,11 @@ impl Staged {
         Self(base.0.iter().map(stage).collect())
     }
 
-    pub(super) fn shard(&self, digest: &Digest) -> &StagedShard {
+    pub(crate) fn shard(&self, digest: &Digest) -> &StagedShard {
         &self.0[shard_of(digest)]
     }
 
-    pub(super) fn shard_mut(&mut self, digest: &Digest) -> &mut StagedShard {
+    pub(crate) fn shard_mut(&mut self, digest: &Digest) -> &mut StagedShard {
         &mut self.0[shard_of(digest)]
     }
 }

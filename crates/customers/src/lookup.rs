@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use tidegate_core::policy::{Attributes, CUSTOMER, DescriptorEntry, Lookup, QUOTA_PREFIX};
 
-use super::{
+use crate::{
     cells::{CUSTOMER_ID, Column, Role, cell},
     directory::{Directory, KeyForm},
     rows::{Digest, Row},

@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{CUSTOMER, DirectoryOutline, QUOTA_PREFIX};
 
 /// Identifies a column in the text of rows.
-pub(super) type ColumnId = char;
+pub(crate) type ColumnId = char;
 
 /// When a former row was replaced, in Unix milliseconds.
-pub(super) const REPLACED_AT: ColumnId = ' ';
+pub(crate) const REPLACED_AT: ColumnId = ' ';
 /// The first column, which every directory has.
-pub(super) const CUSTOMER_ID: ColumnId = '!';
+pub(crate) const CUSTOMER_ID: ColumnId = '!';
 
 /// Where a column's cells are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// Nowhere any more.
     Unused,
     /// In the rows of keys.
@@ -27,17 +27,17 @@ pub(super) enum Role {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Column {
-    pub(super) id: ColumnId,
-    pub(super) name: String,
-    pub(super) role: Role,
+pub(crate) struct Column {
+    pub(crate) id: ColumnId,
+    pub(crate) name: String,
+    pub(crate) role: Role,
     /// Whether the source has lost it. It stays while its cells are held back.
-    pub(super) is_missing: bool,
+    pub(crate) is_missing: bool,
 }
 
 /// Every column beside the key that a directory has had, in the order of their IDs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Columns(pub(super) Vec<Column>);
+pub(crate) struct Columns(pub(crate) Vec<Column>);
 
 impl Default for Columns {
     fn default() -> Self {
@@ -52,7 +52,7 @@ impl Default for Columns {
 
 impl Columns {
     /// Marks a column as one of the source's, and returns its ID.
-    pub(super) fn insert(&mut self, name: &str, role: Role) -> ColumnId {
+    pub(crate) fn insert(&mut self, name: &str, role: Role) -> ColumnId {
         let at = self.0.iter().position(|column| column.name == name).unwrap_or(self.0.len());
         let id = (CUSTOMER_ID..).nth(at).expect("only columns that policies use get an ID");
         self.0.splice(
@@ -63,27 +63,27 @@ impl Columns {
     }
 
     #[inline]
-    pub(super) fn get(&self, id: ColumnId) -> Option<&Column> {
+    pub(crate) fn get(&self, id: ColumnId) -> Option<&Column> {
         self.0.iter().find(|column| column.id == id)
     }
 
-    pub(super) fn role(&self, id: ColumnId) -> Role {
+    pub(crate) fn role(&self, id: ColumnId) -> Role {
         self.get(id).map_or(Role::Unused, |column| column.role)
     }
 
     #[inline]
-    pub(super) fn used(&self) -> impl Iterator<Item = &Column> + Clone {
+    pub(crate) fn used(&self) -> impl Iterator<Item = &Column> + Clone {
         self.0.iter().filter(|column| column.role != Role::Unused)
     }
 
     /// Gives up the columns that the source has lost.
-    pub(super) fn drop_missing(&mut self) {
+    pub(crate) fn drop_missing(&mut self) {
         for column in self.0.iter_mut().filter(|column| column.is_missing) {
             (column.role, column.is_missing) = (Role::Unused, false);
         }
     }
 
-    pub(super) fn outline(&self, by: &str) -> DirectoryOutline {
+    pub(crate) fn outline(&self, by: &str) -> DirectoryOutline {
         let names = self.used().map(|column| &column.name);
         DirectoryOutline {
             by: by.into(),
@@ -101,7 +101,7 @@ impl Columns {
 }
 
 #[inline]
-pub(super) fn cells(text: &str) -> impl Iterator<Item = (ColumnId, &str)> + Clone {
+pub(crate) fn cells(text: &str) -> impl Iterator<Item = (ColumnId, &str)> + Clone {
     text.split_terminator('\0').filter_map(|cell| {
         let mut letters = cell.chars();
         Some((letters.next()?, letters.as_str()))
@@ -109,11 +109,11 @@ pub(super) fn cells(text: &str) -> impl Iterator<Item = (ColumnId, &str)> + Clon
 }
 
 #[inline]
-pub(super) fn cell(text: &str, id: ColumnId) -> Option<&str> {
+pub(crate) fn cell(text: &str, id: ColumnId) -> Option<&str> {
     cells(text).find(|(own, _)| *own == id).map(|(_, value)| value)
 }
 
-pub(super) fn push_cell(text: &mut String, id: ColumnId, value: &str) {
+pub(crate) fn push_cell(text: &mut String, id: ColumnId, value: &str) {
     text.push(id);
     text.push_str(value);
     text.push('\0');
@@ -121,7 +121,7 @@ pub(super) fn push_cell(text: &mut String, id: ColumnId, value: &str) {
 
 /// Combines the cells of two rows, and returns whether they agree. Where they do not, the value that sorts first wins, so
 /// that every node chooses the same, whatever the order of the source's rows.
-pub(super) fn merge(one: &str, other: &str) -> (String, bool) {
+pub(crate) fn merge(one: &str, other: &str) -> (String, bool) {
     let mut all: BTreeMap<_, _> = cells(one).collect();
     let mut agree = true;
     for (id, value) in cells(other) {
@@ -136,7 +136,7 @@ pub(super) fn merge(one: &str, other: &str) -> (String, bool) {
 }
 
 /// The cells of `from` that `text` lacks, among the columns that pass `filter`.
-pub(super) fn lacking(text: &str, from: &str, filter: impl Fn(ColumnId) -> bool) -> String {
+pub(crate) fn lacking(text: &str, from: &str, filter: impl Fn(ColumnId) -> bool) -> String {
     let mut found = String::new();
     for (id, value) in cells(from).filter(|(id, _)| filter(*id) && cell(text, *id).is_none()) {
         push_cell(&mut found, id, value);

@@ -1,48 +1,60 @@
-//! A node's directory: the snapshot in force, and the digests by which its rows are found.
+//! A directory: the snapshot in force, and the digests by which its rows are found.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
+use sha2::{Digest as _, Sha256};
 use siphasher::sip128::SipHasher13;
-use tidegate_core::policy::{BEARER, DirectoryOutline, split_credential};
-use tokio::sync::Notify;
+use tidegate_core::policy::{API_KEY, BEARER, DirectoryOutline, split_credential};
 
-use super::{
+use crate::{
     rows::{Digest, KIND_BYTE},
     snapshot::Snapshot,
 };
-use crate::config::CustomersConfig;
 
-/// A node's customer directory. Checks read it without locks.
+/// How a request finds its row.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeySettings {
+    /// The attribute, and the column, that finds a row.
+    pub by: String,
+    /// Whether that column has the SHA-256 digest of the key in hex, rather than the key.
+    pub is_hashed: bool,
+    /// Whether a key without a row is checked like a request without a key, rather than denied.
+    pub allows_unknown_keys: bool,
+}
+
+impl Default for KeySettings {
+    fn default() -> Self {
+        Self { by: API_KEY.into(), is_hashed: false, allows_unknown_keys: false }
+    }
+}
+
+/// A customer directory. Checks read it without locks.
 pub struct Directory {
-    pub(super) by: String,
-    pub(super) is_hashed: bool,
-    pub(super) allows_unknown_keys: bool,
+    pub(crate) by: String,
+    pub(crate) is_hashed: bool,
+    pub(crate) allows_unknown_keys: bool,
     /// The key of the digests. It is random, so that nobody can aim keys at one shard.
-    pub(super) salt: [u8; 16],
-    pub(super) snapshot: ArcSwap<Snapshot>,
+    pub(crate) salt: [u8; 16],
+    pub(crate) snapshot: ArcSwap<Snapshot>,
     /// Held while the snapshot is replaced.
-    pub(super) commit: Mutex<()>,
-    /// Signals that the copy lacks a change.
-    pub(crate) is_unsaved: Notify,
+    pub(crate) commit: Mutex<()>,
     /// `None` until there are rows.
-    pub(super) outline: Mutex<Option<Arc<DirectoryOutline>>>,
+    pub(crate) outline: Mutex<Option<Arc<DirectoryOutline>>>,
 }
 
 impl Directory {
     /// A directory that has not been read yet.
-    pub fn new(config: &CustomersConfig) -> Self {
+    pub fn new(settings: &KeySettings) -> Self {
         Self {
-            by: config.by.clone(),
-            is_hashed: config.is_hashed,
-            allows_unknown_keys: config.allows_unknown_keys,
+            by: settings.by.clone(),
+            is_hashed: settings.is_hashed,
+            allows_unknown_keys: settings.allows_unknown_keys,
             salt: rand::random(),
             snapshot: ArcSwap::default(),
             commit: Mutex::default(),
-            is_unsaved: Notify::new(),
             outline: Mutex::default(),
         }
     }
@@ -63,26 +75,26 @@ impl Directory {
     }
 
     #[inline]
-    pub(super) fn digest_of_key(&self, key: &str) -> Digest {
+    pub(crate) fn digest_of_key(&self, key: &str) -> Digest {
         if self.is_hashed {
-            self.salted(digest(&SHA256, key.as_bytes()).as_ref(), 0)
+            self.salted(&Sha256::digest(key), 0)
         } else {
             self.salted(key.as_bytes(), 0)
         }
     }
 
     /// The digest of a row's key column, or `None` if that should be a SHA-256 digest, and is not.
-    pub(super) fn digest_of_cell(&self, cell: &str) -> Option<Digest> {
+    pub(crate) fn digest_of_cell(&self, cell: &str) -> Option<Digest> {
         if !self.is_hashed {
             return Some(self.digest_of_key(bare(cell)));
         }
         // PostgreSQL writes a `bytea` with this prefix.
         let hash = HEXLOWER_PERMISSIVE.decode(cell.trim_start_matches("\\x").as_bytes()).ok()?;
-        (hash.len() == SHA256.output_len()).then(|| self.salted(&hash, 0))
+        (hash.len() == Sha256::output_size()).then(|| self.salted(&hash, 0))
     }
 
     #[inline]
-    pub(super) fn digest_of_customer(&self, name: &str) -> Digest {
+    pub(crate) fn digest_of_customer(&self, name: &str) -> Digest {
         self.salted(name.as_bytes(), 1)
     }
 
@@ -96,7 +108,7 @@ impl Directory {
 
 /// How much of a check's key must go to leave the key of its row.
 #[derive(Clone, Copy)]
-pub(super) enum KeyForm {
+pub(crate) enum KeyForm {
     /// Its padding and `Bearer`, since an application may pass the `Authorization` header as it is.
     Bare,
     /// Any other scheme too. This comes second, because a row may include such a scheme.
@@ -105,7 +117,7 @@ pub(super) enum KeyForm {
 
 impl KeyForm {
     #[inline]
-    pub(super) fn of(self, key: &str) -> &str {
+    pub(crate) fn of(self, key: &str) -> &str {
         match self {
             Self::Bare => bare(key),
             Self::WithoutScheme => split_credential(bare(key)).1,

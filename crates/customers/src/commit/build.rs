@@ -9,7 +9,7 @@ use super::{
     changes::{Changes, KeyChange},
     holds::{Holds, Loss},
 };
-use crate::customers::{
+use crate::{
     cells::{self, CUSTOMER_ID, Role},
     directory::Directory,
     rows::{Digest, Row, RowState, Rows},
