@@ -25,8 +25,8 @@ const PARTITION = ["us-east", "ap-south"].map((peer) => ({ kind: "partition", re
 /** The comparison's rows, once the simulation has finished. */
 async function comparison(page) {
   await page.locator("main[aria-busy=false]").waitFor();
-  const rows = await page.locator("#comparison tr:has([scope=row])").allInnerTexts();
-  return rows.map((row) => row.split("\t"));
+  const rows = page.locator("#comparison tr:has([scope=row])");
+  return rows.evaluateAll((rows) => rows.map((row) => [...row.cells].map((cell) => cell.firstChild.textContent)));
 }
 
 /** Opens the page, optionally with a state in its address. An exception in the page fails the test. */
@@ -66,7 +66,7 @@ test("the page opens on an ordinary day, has the README's figures, and says when
   assert.match(await headline(), /Compressed: .* 30 days is spent within 60 s.* a fault of 30 s for 15 days/);
 
   await editor.fill((await editor.inputValue()).replace('name = "api"', 'name = "api"\nshadow = true'));
-  assert.deepEqual(new Set((await comparison(page)).map((row) => row[1])), new Set(["not enforced"]));
+  assert.deepEqual(new Set((await comparison(page)).map((row) => row[2])), new Set(["not enforced"]));
 });
 
 test("the page compares consistencies, injects faults, and downloads a scenario with the same numbers", async (t) => {
@@ -113,9 +113,9 @@ test("every example gets the stated traffic, and `run` prints the page's numbers
 
   for (const [name, policies] of examples) {
     const body = JSON.stringify({ ...SETUP, policies, demand: 2, actions: PARTITION });
-    const { error, scale, untested, outcomes, runs } = await (await fetch(`${address}run`, { method: "POST", body })).json();
+    const { error, policy, scale, outcomes, runs } = await (await fetch(`${address}run`, { method: "POST", body })).json();
     assert.equal(error, undefined, name);
-    assert.deepEqual([scale.demand, untested], [2, null], name);
+    assert.equal(scale.demand, 2, name);
 
     for (const [index, { scenario, report }] of runs.entries()) {
       const { offered } = report.groups.find(({ load }) => load === "heavy caller");
@@ -125,10 +125,13 @@ test("every example gets the stated traffic, and `run` prints the page's numbers
       writeFileSync(file, scenario);
       const printed = execFileSync(simulator, ["run", file], { encoding: "utf8" });
       const rows = printed.split("\n").map((line) => line.split("|").map((cell) => cell.trim())).filter((row) => /^(eventual|strict|regional)$/.test(row[2]));
-      const worst = Math.max(...rows.map((row) => parseFloat(row[3]) || 0));
-      const denied = printed.match(/all limits together: (\S+)\./)?.[1] ?? rows[0][4];
       const { over_admission, wrongful_denials } = outcomes[index];
-      assert.deepEqual([over_admission, wrongful_denials], [`${worst}%`, denied], `${name}: ${printed}`);
+      for (const [column, { limit, text }] of [[3, over_admission], [4, wrongful_denials]]) {
+        assert.ok(limit.startsWith(`${policy}/`), `${name}: ${limit}`);
+        assert.equal(rows.find((row) => row[1] === limit)[column], text, `${name}: ${printed}`);
+        const own = rows.filter((row) => row[1].startsWith(`${policy}/`));
+        assert.equal(Math.max(...own.map((row) => parseFloat(row[column]) || 0)), parseFloat(text) || 0, `${name}: ${printed}`);
+      }
     }
   }
 });
@@ -156,13 +159,30 @@ test("the page says which limits it has not tested, and offers strict only where
 test("a partition that ends before the quota runs out is not shown as harmless", async (t) => {
   const policies = readFileSync(join(CONFIG, "ai-gateway.example.toml"), "utf8");
   const page = await open(t, { setup: { ...SETUP, policies, demand: 2, actions: PARTITION } });
-  assert.equal((await comparison(page))[0][4], "quota not reached in the partition");
+  assert.equal((await comparison(page))[0][4], "not measured in the partition");
   assert.match(await page.locator("#untested").innerText(), /^Not tested: the partition, because models\/tokens/);
 
   await page.locator("#demand").fill("6");
   const [eventual, strict] = await comparison(page);
   assert.ok(parseFloat(eventual[4]) > 0, eventual[4]);
   assert.equal(strict[4], "0%");
+});
+
+test("a broken policy in the address gets a headline, and restoring the file keeps the focus", async (t) => {
+  const page = await open(t, { setup: { ...SETUP, policies: "[[policy]]\nnam = 1\n" }, viewport: { width: 1280, height: 600 } });
+  assert.equal(await page.locator("h1").innerText(), "Nothing was simulated");
+  await page.getByRole("button", { name: "Restore the original file" }).press("Enter");
+  await comparison(page);
+  assert.equal(await page.evaluate(() => document.activeElement.id), "policies");
+
+  const isCovered = () => {
+    const { x, y, width, height } = document.activeElement.getBoundingClientRect();
+    return !document.activeElement.closest("#transport") && Boolean(document.elementFromPoint(x + width / 2, y + height / 2)?.closest("#transport"));
+  };
+  for (let step = 0; step < 16; step++) {
+    await page.keyboard.press("Shift+Tab");
+    assert.equal(await page.evaluate(isCovered), false, `after ${step + 1} steps`);
+  }
 });
 
 test("the address holds the state", async (t) => {

@@ -1,6 +1,8 @@
 //! An ideal central limiter that sees all regions' requests in order and without delay. Under-admission is the
 //! shortfall against this baseline.
 
+use std::ops::Range;
+
 use tidegate_core::{
     ids::LimitId,
     time::{ClusterTime, Micros, WindowId},
@@ -9,6 +11,7 @@ use tidegate_core::{
 use crate::{
     checker::Charge,
     meter::IdealMeter,
+    scenario::Scenario,
     subjects::{CountedKey, Subjects},
     workload::Arrival,
 };
@@ -21,6 +24,10 @@ struct CentralUsage {
     meter: IdealMeter,
     banned_until: ClusterTime,
     reached_quota: bool,
+    /// When it was last charged.
+    charged_at: Option<ClusterTime>,
+    /// Whether a charge and the denial after it both fell within one partition.
+    ran_out_in_partition: bool,
     /// Units requested during the whole run.
     demand: u64,
     /// Whether any limit denied one of those requests.
@@ -55,12 +62,23 @@ impl CentralUsage {
 
 /// The central limiter and its counts.
 #[derive(Debug)]
-pub(crate) struct CentralLimiter(Vec<CentralUsage>);
+pub(crate) struct CentralLimiter {
+    usage: Vec<CentralUsage>,
+    /// These do not affect it. It only notes whether they have put a quota to the test.
+    partitions: Vec<Range<ClusterTime>>,
+}
 
 impl CentralLimiter {
     /// Creates a limiter with no usage.
     pub(crate) fn new(subjects: &Subjects) -> Self {
-        Self(vec![CentralUsage::default(); subjects.keys.len()])
+        Self { usage: vec![CentralUsage::default(); subjects.keys.len()], partitions: Vec::new() }
+    }
+
+    /// Creates the limiter that a scenario's runs are compared with.
+    pub(crate) fn for_scenario(subjects: &Subjects, scenario: &Scenario) -> Self {
+        let time = |at| scenario.schedule.cluster_time(at);
+        let partitions = scenario.topology.partitions.iter().map(|it| time(it.start)..time(it.end));
+        Self { partitions: partitions.collect(), ..Self::new(subjects) }
     }
 
     /// Decides a request at true cluster time. Nothing is charged unless all enforced limits have capacity.
@@ -78,21 +96,30 @@ impl CentralLimiter {
         let mut is_allowed = true;
         for (key, cost) in subjects.costs_of(request) {
             let limit = &subjects.keys[key];
-            self.0[key].demand = self.0[key].demand.saturating_add(cost);
-            is_allowed &= self.0[key].has_capacity(limit, now, cost) || !limit.enforced;
+            let usage = &mut self.usage[key];
+            usage.demand = usage.demand.saturating_add(cost);
+            if usage.has_capacity(limit, now, cost) {
+                continue;
+            }
+            is_allowed &= !limit.enforced;
+            if let Some(charged_at) = usage.charged_at.take() {
+                let has_both = |span: &Range<_>| span.contains(&charged_at) && span.contains(&now);
+                usage.ran_out_in_partition |= self.partitions.iter().any(has_both);
+            }
         }
         if !is_allowed {
             for (key, _) in subjects.costs_of(request) {
-                self.0[key].was_denied = true;
+                self.usage[key].was_denied = true;
             }
             return false;
         }
 
         for (key, cost) in subjects.costs_of(request) {
             let metadata = &subjects.keys[key];
-            let count = &mut self.0[key];
+            let count = &mut self.usage[key];
             if count.has_capacity(metadata, now, cost) {
                 count.used += cost;
+                count.charged_at = Some(now);
                 if let Some(spec) = metadata.meter(now) {
                     count.meter.charge(spec, now, cost, held);
                 }
@@ -107,19 +134,41 @@ impl CentralLimiter {
         subjects
             .keys
             .iter()
-            .zip(&self.0)
+            .zip(&self.usage)
             .any(|(key, usage)| key.key.limit == limit && usage.reached_quota)
+    }
+
+    /// Whether the run has partitions, but no caller ran out of a limit's quota during one. Regions that are cut off can
+    /// only exceed a quota of which some is left, and whose rest is asked for.
+    pub(crate) fn misses_partitions(&self, subjects: &Subjects, limit: LimitId) -> bool {
+        let mut callers =
+            subjects.keys.iter().zip(&self.usage).filter(|(key, _)| key.key.limit == limit);
+        !self.partitions.is_empty() && !callers.any(|(_, usage)| usage.ran_out_in_partition)
+    }
+
+    /// The limits that have capacity for a request.
+    pub(crate) fn allowing(
+        &mut self,
+        subjects: &Subjects,
+        request: Arrival,
+        now: ClusterTime,
+    ) -> impl Iterator<Item = LimitId> {
+        subjects.costs_of(request).filter_map(move |(key, cost)| {
+            let counted = &subjects.keys[key];
+            self.usage[key].has_capacity(counted, now, cost).then_some(counted.key.limit)
+        })
     }
 
     /// Whether any limit denied the caller who requested the most units of `limit`.
     pub(crate) fn denied_heaviest_caller(&self, subjects: &Subjects, limit: LimitId) -> bool {
-        let callers = subjects.keys.iter().zip(&self.0).filter(|(key, _)| key.key.limit == limit);
+        let callers =
+            subjects.keys.iter().zip(&self.usage).filter(|(key, _)| key.key.limit == limit);
         callers.max_by_key(|(_, usage)| usage.demand).is_some_and(|(_, usage)| usage.was_denied)
     }
 
     /// Refunds a charge. This frees no capacity if the charge's window has expired.
     pub(crate) fn refund(&mut self, subjects: &Subjects, now: ClusterTime, charge: &Charge) {
-        let count = &mut self.0[charge.key];
+        let count = &mut self.usage[charge.key];
         count.used -= if count.window_id == charge.window_id { charge.cost } else { 0 };
         if let Some(spec) = subjects.keys[charge.key].meter(now) {
             count.meter.refund(spec, now, charge.window_id, charge.cost as f64);

@@ -85,6 +85,9 @@ pub fn honest_requests(groups: &[CallerGroup]) -> RequestTally {
 pub(crate) struct CallerOutcomes {
     measured: Range<SimTime>,
     cells: Vec<RequestCounts>,
+    /// Each subject's caller, and the requests of that caller in all its loads.
+    caller_of: Vec<usize>,
+    by_caller: Vec<RequestCounts>,
     /// The start and step length of the timeline, if one is recorded.
     steps: Option<(SimTime, Micros)>,
     /// By subject and step.
@@ -99,6 +102,8 @@ impl CallerOutcomes {
         Self {
             measured: schedule.measured_from..schedule.measured_to,
             cells: vec![RequestCounts::default(); subjects.all.len()],
+            caller_of: subjects.callers(),
+            by_caller: vec![RequestCounts::default(); subjects.all.len()],
             steps: None,
             step_cells: BTreeMap::new(),
             denied_by_others: BTreeMap::new(),
@@ -121,9 +126,10 @@ impl CallerOutcomes {
         sums
     }
 
-    /// Whether a subject is honest.
+    /// Whether a subject's caller is honest.
     pub(crate) fn stayed_within_limits(&self, subject: usize) -> bool {
-        is_honest(self.cells[subject])
+        let RequestCounts { offered, central, .. } = self.by_caller[self.caller_of[subject]];
+        100 * u64::from(offered - central) <= MAX_HONEST_DENIALS * u64::from(offered)
     }
 
     /// The cells that count a request. There are none outside the measured period.
@@ -137,7 +143,8 @@ impl CallerOutcomes {
             let step = (arrived.since(start).0 / length.0.max(1)) as usize;
             self.step_cells.entry((subject, step.min(STEPS - 1))).or_default()
         });
-        total.into_iter().chain(in_step)
+        let of_caller = total.is_some().then(|| &mut self.by_caller[self.caller_of[subject]]);
+        total.into_iter().chain(in_step).chain(of_caller)
     }
 
     /// Records a request and the central limiter's decision.
@@ -165,8 +172,18 @@ impl CallerOutcomes {
         if decision.limits.iter().all(|verdict| verdict.allowed || verdict.policy.shadow) {
             return;
         }
-        for verdict in decision.limits.iter().filter(|verdict| verdict.allowed) {
-            *self.denied_by_others.entry((subject, verdict.limit().id)).or_default() += 1;
+        let allowing = decision.limits.iter().filter(|verdict| verdict.allowed);
+        self.record_denial(subject, allowing.map(|verdict| verdict.limit().id));
+    }
+
+    /// Records a denied request by the limits that would have allowed it.
+    pub(crate) fn record_denial(
+        &mut self,
+        subject: usize,
+        allowing: impl Iterator<Item = LimitId>,
+    ) {
+        for limit in allowing {
+            *self.denied_by_others.entry((subject, limit)).or_default() += 1;
         }
     }
 
@@ -179,7 +196,9 @@ impl CallerOutcomes {
     ) -> (RequestTally, Option<usize>) {
         let mut worst = (0, None);
         let mut total = RequestTally::default();
-        for (subject, requests) in self.callers().filter(|(_, requests)| is_honest(*requests)) {
+        for (subject, requests) in
+            self.callers().filter(|(subject, _)| self.stayed_within_limits(*subject))
+        {
             let mut keys = subjects.keys_of(subject, 0).map(|key| &subjects.keys[key]);
             if keys.any(|key| key.enforced && key.key.limit == limit) {
                 let mut tally = RequestTally::of(requests);
@@ -213,8 +232,8 @@ impl CallerOutcomes {
         });
         let mut groups: Vec<CallerGroup> = empty.collect();
         for (subject, requests) in self.callers() {
-            let group =
-                &mut groups[2 * subjects.load_of(subject) + usize::from(!is_honest(requests))];
+            let group = &mut groups
+                [2 * subjects.load_of(subject) + usize::from(!self.stayed_within_limits(subject))];
             group.callers += 1;
             group.requests = group.requests.plus(RequestTally::of(requests));
         }
@@ -224,17 +243,13 @@ impl CallerOutcomes {
 
     /// The honest subject with the largest share of wrongful denials, or else the subject with the most denials.
     pub(crate) fn most_denied(&self) -> Option<usize> {
-        let worst = self.callers().max_by_key(|&(_, requests)| {
+        let worst = self.callers().max_by_key(|&(subject, requests)| {
             let tally = RequestTally::of(requests);
-            let wrongful = if is_honest(requests) { tally.falsely_denied } else { 0 };
+            let wrongful =
+                if self.stayed_within_limits(subject) { tally.falsely_denied } else { 0 };
             let wrongful_ppm = (wrongful * 1_000_000).div_ceil(tally.offered);
             (wrongful_ppm, tally.offered.saturating_sub(tally.admitted))
         });
         worst.map(|(subject, _)| subject)
     }
-}
-
-fn is_honest(requests: RequestCounts) -> bool {
-    100 * u64::from(requests.offered - requests.central)
-        <= MAX_HONEST_DENIALS * u64::from(requests.offered)
 }

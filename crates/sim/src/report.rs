@@ -89,6 +89,8 @@ pub struct LimitReport {
     pub charged: u64,
     /// Whether any caller ran out of quota under the ideal limiter.
     pub reached_quota: bool,
+    /// Whether it is global, and its quota ran out only before or after the run's partitions.
+    pub misses_partitions: bool,
     /// Whether the quota was not reached because another limit denied its heaviest caller.
     pub hidden: bool,
     /// The caller with the highest over-admission, if there was any.

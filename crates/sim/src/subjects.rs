@@ -176,6 +176,18 @@ impl Subjects {
         self.first_of_load.partition_point(|first| *first <= subject) - 1
     }
 
+    /// For each subject, the first one with the same attributes. Several loads can come from one caller.
+    pub(crate) fn callers(&self) -> Vec<usize> {
+        let mut first = BTreeMap::new();
+        let caller_of = |(index, subject): (usize, _)| match subject {
+            &LoadSubject { ref attributes, isolated: None, .. } if self.first_of_load.len() > 1 => {
+                *first.entry(attributes).or_insert(index)
+            }
+            _ => index,
+        };
+        self.all.iter().enumerate().map(caller_of).collect()
+    }
+
     /// The keys that count a subject's requests in a region, in the order in which a decision lists their limits.
     pub(crate) fn keys_of(
         &self,

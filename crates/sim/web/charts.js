@@ -146,11 +146,12 @@ function requestChart(who, counts, duration) {
   return { title: `${who}: requests per second`, caption: "Total:", height: 96, max, series };
 }
 
-/** Returns each run's series for the limit that came closest to its quota, or exceeded it most. */
+/** Returns each run's series for the first run's `limit`, or else for the one that came closest to its quota. */
 function tightestUsage(runs) {
   const fullness = ({ total, quota }) => Math.max(...total) / Math.max(quota, 1);
   const ranked = (usage) => usage.toSorted((a, b) => fullness(b) - fullness(a));
-  const [tightest] = ranked(runs.flatMap((run) => run.timeline.usage));
+  const all = ranked(runs.flatMap((run) => run.timeline.usage));
+  const tightest = all.find(({ limit }) => limit === runs[0].limit) ?? all[0];
   return runs.map((run) => ranked(run.timeline.usage).find(({ limit }) => limit === tightest.limit));
 }
 

@@ -6,7 +6,6 @@ const MAX_FAULTS = 12;
 const REGIONS = { "us-east": [19, 79], "eu-west": [50, 21], "ap-south": [81, 79] };
 const LINKS = [["eu-west", "us-east"], ["eu-west", "ap-south"], ["us-east", "ap-south"]];
 const PLAYBACK_SPEED = 6;
-const REACHED_LATE = "quota not reached in the partition";
 const FAULTS = {
   partition: { seconds: 30 },
   crash: { seconds: 15, verb: "Crash a node", state: "Node down" },
@@ -16,14 +15,15 @@ const FAULTS = {
 };
 // One node per region keeps the presets quick.
 const DEFAULTS = { demand: 2, roams: true, failure_mode: "open", round_trip_ms: 100, nodes: 1, seed: 1 };
-// A `contrast` is shown only for policies that can be both eventual and strict.
+// A `contrast` is shown only for policies that can be both eventual and strict, and a `result` only if it was measured.
 const PRESETS = {
   "Ordinary day": {
     lesson: "Nothing fails. A heavy caller spreads its requests over all regions. Each region also has an honest caller, who uses no other region.",
     actions: [],
   },
   "Callers stay home": {
-    lesson: "No caller uses more than one region. A separate Redis in each region is then exact, and both simpler and faster than Tidegate.",
+    lesson: "No caller uses more than one region.",
+    result: "A separate Redis in each region is then exact, and both simpler and faster than Tidegate.",
     roams: false,
     actions: [],
   },
@@ -44,7 +44,8 @@ const PRESETS = {
     actions: Object.keys(REGIONS).map((region) => ({ kind: "flood", region, start: 15, end: 16 })),
   },
   Flood: {
-    lesson: "The heavy caller floods eu-west. One region sees the whole flood, so it stops it at the quota and keeps serving the honest callers.",
+    lesson: "The heavy caller floods eu-west.",
+    result: "One region sees the whole flood, so it stops it at the quota and keeps serving the honest callers.",
     demand: 0.5,
     actions: [{ kind: "flood", region: "eu-west", start: 15, end: 19 }],
   },
@@ -95,20 +96,11 @@ async function simulate() {
   const error = result.error ?? healthy.error;
   showError(error ?? "");
   if (!error) {
-    if (!result.untested && outlastsPartitions(result.runs[0].timeline)) result.untested = REACHED_LATE;
     showResult(result);
     comparison = healthy ? { "Without faults": healthy, "With faults": result } : { "Without faults": result };
     drawComparison();
   }
   main.ariaBusy = "false";
-}
-
-/** Whether the only faults are partitions, and the heavy caller still had quota when the last one ended. */
-function outlastsPartitions({ requests }) {
-  const faults = setup.actions.filter(({ kind }) => kind !== "flood");
-  if (faults.length === 0 || faults.some(({ kind }) => kind !== "partition")) return false;
-  const steps = Math.ceil((Math.max(...faults.map(({ end }) => end)) / DURATION) * requests.length);
-  return requests.slice(0, steps).every(({ offered, central }) => central === offered);
 }
 
 function showError(message) {
@@ -120,6 +112,7 @@ function showError(message) {
   $("policy-error").hidden = target !== "policy-error";
   $(target).textContent = message.replace(atLine, "Line $1");
   $("policies").ariaInvalid = String(target === "policy-error");
+  if (message && runs.length === 0) $("headline").textContent = "Nothing was simulated";
   main.classList.toggle("stale", message !== "");
   drawGutter(lines);
 }
@@ -127,7 +120,7 @@ function showError(message) {
 function showResult(result) {
   const faults = setup.actions.map(({ start, end }) => ({ start_s: start, end_s: end }));
   runs = result.runs.map((run) => ({ ...run, faults, caller: "Heavy caller", others: "Honest callers" }));
-  for (const run of runs) if (result.untested && run.over_admission === "0%") run.over_admission = null;
+  for (const [index, run] of runs.entries()) run.limit = result.outcomes[index].over_admission.limit;
   usages = tightestUsage(runs);
   describe(result);
   drawRuns($("runs"), runs);
@@ -136,10 +129,10 @@ function showResult(result) {
     const card = $("runs").children[index];
     const href = `data:application/toml,${encodeURIComponent(run.scenario)}`;
     card.prepend(el("a", { href, download: `${run.name}.toml` }, "Download scenario"));
-    const honest = run.report.groups.filter((group) => group.honest);
-    const sum = (field) => honest.reduce((total, group) => total + group[field], 0);
-    const text = `Wrongful denials are measured on honest callers: ${sum("falsely_denied")} of ${sum("offered")} requests in the whole run. Chart totals count only up to the playhead or pointer.`;
-    if (honest.length) card.querySelector("h3").before(el("p", { className: "muted" }, text));
+    const { limit, is_measured } = result.outcomes[index].wrongful_denials;
+    const { wrongful_denials, honest_requests } = run.report.limits.find(({ name }) => name === limit);
+    const text = `In the whole run, ${limit} wrongly denied ${wrongful_denials} of the honest callers’ ${honest_requests} requests. Chart totals count only up to the playhead or pointer.`;
+    if (is_measured) card.querySelector("h3").before(el("p", { className: "muted" }, text));
     for (const text of warningsOf(run)) card.append(el("p", { className: "warning muted" }, text));
   });
 
@@ -149,7 +142,7 @@ function showResult(result) {
 }
 
 /** Says what was simulated, and which limits that leaves untested. */
-function describe({ policy, scale, runs, untested }) {
+function describe({ policy, scale, runs, outcomes }) {
   const number = (value) => value.toLocaleString("en", { maximumSignificantDigits: 3 });
   const warnings = [];
   if (scale.demand < setup.demand) {
@@ -160,28 +153,37 @@ function describe({ policy, scale, runs, untested }) {
   $("headline").replaceChildren(title, ...warnings.map((text) => el("span", { className: "warning" }, text)));
 
   const hasChoice = runs.length > 1;
-  const { lesson = "The figures cover the whole run; press Play to watch it unfold.", contrast = "" } = PRESETS[preset] ?? {};
-  $("lesson").textContent = hasChoice ? `${lesson} ${contrast}` : lesson;
+  const { lesson = "The figures cover the whole run; press Play to watch it unfold.", contrast, result } = PRESETS[preset] ?? {};
+  const isMeasured = outcomes[0].over_admission.is_measured;
+  $("lesson").textContent = [lesson, isMeasured && result, isMeasured && hasChoice && contrast].filter(Boolean).join(" ");
   $("choice").hidden = !hasChoice;
 
   const where = scale.is_regional && setup.roams ? " in each region" : "";
   const floods = setup.actions.some(({ kind }) => kind === "flood") ? ", plus the floods" : "";
+  const costs = Object.entries(scale.costs).map(([unit, cost]) => `${cost.toLocaleString("en")} ${unit}`.trim());
+  const each = Object.values(scale.costs).some((cost) => cost > 1) ? ` Each request costs ${costs.join(" and ")}.` : "";
   $("traffic").textContent =
     `The heavy caller sends ${number(scale.demand)}× ${scale.is_bucket ? "the burst and refills" : "the quota"} of ${scale.limit}${where}: ` +
-    `about ${number(Math.max(1, Math.round(scale.heavy_requests)))} requests at random times${floods}.`;
+    `about ${number(Math.max(1, Math.round(scale.heavy_requests)))} requests at random times${floods}.${each}`;
 
-  const unreached = runs[0].report.limits.filter(({ reached_quota }) => !reached_quota).map(({ name }) => name);
+  const { limits, groups } = runs[0].report;
+  const names = (isGap) => limits.filter((limit) => limit.name.startsWith(`${policy}/`) && isGap(limit)).map(({ name }) => name).join(", ");
+  const late = names(({ misses_partitions }) => misses_partitions);
+  const hidden = names(({ hidden }) => hidden);
+  const unreached = names(({ reached_quota, hidden }) => !reached_quota && !hidden);
+  const leftOut = groups.filter(({ load, honest }) => load.startsWith("honest") && !honest).map(({ load }) => load);
   const gaps = [
-    untested === REACHED_LATE && `Not tested: the partition, because ${scale.limit} ran out only after it. Raise the heavy caller’s traffic, or extend the partition.`,
-    unreached.length && `Not tested, because no caller reached the quota: ${unreached.join(", ")}. To test every limit, use tidegate-sim chaos.`,
+    late && `Not tested: the partition, because ${late} ran out before or after it. Change the heavy caller’s traffic, or move the partition.`,
+    hidden && `Not tested, because another limit denied the heavy caller first: ${hidden}. To test every limit, use tidegate-sim chaos.`,
+    unreached && `Not tested, because no caller reached the quota: ${unreached}. To test every limit, use tidegate-sim chaos.`,
+    leftOut.length && `Left out of the wrongful denials, because an exact limiter denies them too: ${leftOut.join(", ")}.`,
   ];
   $("untested").textContent = gaps.filter(Boolean).join("\n");
   $("untested").hidden = !gaps.some(Boolean);
 
-  const costs = Object.entries(scale.costs).map(([unit, cost]) => `${cost.toLocaleString("en")} ${unit}`.trim());
   $("costs").textContent =
     `Each honest caller needs up to 70% of its quota, all in its own region. ` +
-    `Each request costs ${costs.join(" and ")}, and holds any concurrency slot for a whole window. Nodes per region: ${setup.nodes}. ` +
+    `A request holds any concurrency slot for a whole window. Nodes per region: ${setup.nodes}. ` +
     `To run a downloaded scenario: tidegate-sim run ${runs[0].name}.toml`;
 }
 
@@ -213,14 +215,17 @@ function comparisonRows(results) {
   const titles = results.map(([title]) => el("th", { colSpan: 3, scope: "colgroup" }, title));
   const columns = results.flatMap(() => ["Over-admission", "Wrongful denials", "Added latency, p50 / p99"]);
   const ms = (value) => value.toLocaleString("en", { maximumSignificantDigits: 2 });
-  const share = (text) => el("td", { className: text === "0%" ? "good" : "warning" }, text ?? "no honest caller");
-  const cells = ({ over_admission, wrongful_denials, p50_ms, p99_ms }, untested) => [
-    share(over_admission === "0%" ? (untested ?? "0%") : over_admission),
+  const { policy, runs } = results[0][1];
+  const hasSeveral = runs[0].report.limits.filter(({ name }) => name.startsWith(`${policy}/`)).length > 1;
+  const share = ({ text, limit }) =>
+    el("td", { className: text === "0%" ? "good" : "warning" }, text, hasSeveral ? el("small", {}, limit.slice(policy.length + 1)) : "");
+  const cells = ({ over_admission, wrongful_denials, p50_ms, p99_ms }) => [
+    share(over_admission),
     share(wrongful_denials),
     el("td", { className: p99_ms < 10 ? "good" : "warning" }, `${ms(p50_ms)} / ${ms(p99_ms)} ms`),
   ];
   const row = ({ name }, index) =>
-    el("tr", {}, el("th", { scope: "row" }, name), ...results.flatMap(([, { outcomes, untested }]) => cells(outcomes[index], untested)));
+    el("tr", {}, el("th", { scope: "row" }, name), ...results.flatMap(([, { outcomes }]) => cells(outcomes[index])));
   return [
     el("tr", {}, el("td", {}), ...titles),
     el("tr", {}, el("td", {}), ...columns.map((column) => el("th", { scope: "col" }, column))),
@@ -228,11 +233,11 @@ function comparisonRows(results) {
   ];
 }
 
-function* warningsOf({ report, wrongful_denials }) {
+function* warningsOf({ report }) {
   // A comparison overrides the consistency, so following this advice would not clear it.
   yield* report.warnings.filter((text) => runs.length === 1 || !text.includes('write consistency = "strict"'));
   if (runs.length === 1) yield "Only global fixed windows can be strict, so there is nothing to compare.";
-  if (!wrongful_denials) yield "No caller stayed within an enforced limit. If callers have separate keys, try another seed.";
+  if (report.wrongful_denials_pct === null) yield "No caller stayed within its limits. If callers have separate keys, try another seed.";
   for (const { name, violations } of report.checkers) {
     if (violations) yield `The ${name} check failed. A fault near the end can leave too little time to recover.`;
   }
@@ -362,7 +367,7 @@ function drawMap() {
       return el("small", { style: `--used: ${(100 * used) / quota}%` }, runs[run].name, el("b", {}, compact(used)));
     });
     const states = active.filter(({ region, peer }) => region === name && !peer).map(({ kind }) => FAULTS[kind].state);
-    button.replaceChildren(el("b", {}, name), ...views, el("em", {}, states.join(", ")));
+    button.replaceChildren(el("b", {}, name), ...views, el("em", {}, states.length > 1 ? `${states.length} faults` : states.join()));
   });
   $("hint").textContent = `Each region shows the usage it knows of. Click a link or a region to start or end a fault at ${faultStart()} s.`;
 }
@@ -523,6 +528,8 @@ $("policy").onchange = () => {
 };
 $("restore").onclick = () => {
   setPolicies(DATA.policies);
+  // The button has just been hidden.
+  $("policies").focus();
   scenarioChanged(preset);
 };
 $("policies").onscroll = () => ($("gutter").scrollTop = $("policies").scrollTop);

@@ -3,7 +3,7 @@
 use std::fmt;
 
 pub(crate) use charts::{chart_data, play_html};
-pub(crate) use verdict::percent;
+pub(crate) use verdict::{Figure, Measure};
 
 use crate::{explain::Explanation, report::RunReport, table::table};
 

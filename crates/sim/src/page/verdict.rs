@@ -1,5 +1,7 @@
 //! The parts of the verdict that `run` and `chaos` share.
 
+use serde::Serialize;
+
 use super::{Block, Cell, Tone};
 use crate::{
     report::{LimitReport, RunReport},
@@ -11,7 +13,7 @@ pub(super) const COLUMNS: [&str; 4] =
 
 /// One of the two ways in which a limit can be wrong.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Measure {
+pub(crate) enum Measure {
     OverAdmission,
     WrongfulDenials,
 }
@@ -24,9 +26,10 @@ impl Measure {
         }
     }
 
-    /// The measurement, unless it is zero only because no caller reached the quota.
+    /// The measurement, unless it is zero only because no caller reached the quota when that mattered.
     pub(super) fn tested(self, limit: &LimitReport) -> Option<f64> {
-        let could_fail = limit.reached_quota || matches!(self, Self::WrongfulDenials);
+        let could_fail = limit.reached_quota && !limit.misses_partitions
+            || matches!(self, Self::WrongfulDenials);
         self.of(limit).filter(|value| could_fail || *value > 0.0)
     }
 
@@ -39,6 +42,9 @@ impl Measure {
     /// Shows the measurement, or why there is none. A missing measurement must never look like zero.
     pub(super) fn cell(self, limit: &LimitReport) -> Cell {
         let (text, tone) = match self.of(limit) {
+            Some(_) if self.tested(limit).is_none() && limit.misses_partitions => {
+                ("not measured in the partition".into(), Tone::Warning)
+            }
             Some(_) if self.tested(limit).is_none() => ("quota not reached".into(), Tone::Warning),
             Some(value) => (percent(value), Tone::Strong),
             None if limit.over_admission_pct.is_none() => ("never charged".into(), Tone::Warning),
@@ -47,6 +53,33 @@ impl Measure {
         };
         Cell { text, tone, ..Cell::default() }
     }
+
+    /// The figure that stands for several limits: the highest, or else that of the limit which says most.
+    pub(crate) fn figure(self, limits: &[&LimitReport]) -> Option<Figure> {
+        // A regional limit's 0% says nothing about what replication and its faults cost a global one beside it.
+        let rank = |limit: &LimitReport| {
+            let value = self.tested(limit);
+            let is_global = limit.consistency.is_some() && limit.charged > 0;
+            (value.unwrap_or(0.0), is_global, value.is_some(), limit.reached_quota)
+        };
+        let limit =
+            limits.iter().reduce(|best, next| if rank(next) > rank(best) { next } else { best })?;
+        Some(Figure {
+            limit: limit.name.clone(),
+            text: self.cell(limit).text,
+            is_measured: self.tested(limit).is_some(),
+        })
+    }
+}
+
+/// One limit's measurement, as a report's table shows it.
+#[derive(Debug, Serialize)]
+pub(crate) struct Figure {
+    /// `policy/limit`.
+    pub limit: String,
+    /// A percentage, or why there is none.
+    pub text: String,
+    pub is_measured: bool,
 }
 
 /// Formats a percentage without rounding a small one to zero.
@@ -79,6 +112,10 @@ pub(super) fn headline(reports: &[&RunReport]) -> (String, Tone) {
         ("Incomplete: a limit was never charged", Tone::Warning)
     } else if limits.any(|limit| !limit.reached_quota) {
         ("Incomplete: a quota was never reached", Tone::Warning)
+    } else if let [report] = reports
+        && report.limits.iter().any(|limit| limit.misses_partitions)
+    {
+        ("Incomplete: a quota did not run out during the partition", Tone::Warning)
     } else if reports.iter().any(|report| report.expect != Expectations::default()) {
         ("Passed: every expectation was met", Tone::Good)
     } else {

@@ -4,18 +4,19 @@
 //! timeout, and they have no nodes that could crash. They see the same requests, and are measured by the same code.
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::time::Window;
+use tidegate_core::{policy::Policy, time::Window};
 
 use crate::{
     central::CentralLimiter,
     checker::Charge,
     ledger::{AdmissionLedger, ResponseLatency, TooManyWindowsError},
     meter::MeterKind,
-    outcomes::{CallerOutcomes, honest_requests},
-    page::percent,
+    outcomes::CallerOutcomes,
+    page::{Figure, Measure},
     queue::SimTime,
-    report::RunReport,
+    report::{LimitReport, RunReport},
     scenario::Scenario,
+    simulation::limit_reports,
     subjects::Subjects,
     topology::NodeSelector,
     workload::{Arrival, ArrivalSource},
@@ -43,38 +44,46 @@ pub(super) enum FailureMode {
     Closed,
 }
 
-/// One row of the comparison.
+/// One row of the comparison, for the limits of one policy.
 #[derive(Debug, Serialize)]
 pub(super) struct Outcome {
     name: String,
-    /// The usage above an enforced quota, for the worst caller and window.
-    pub over_admission: String,
-    /// The share of honest callers' requests that were denied, or `None` if no caller was honest.
-    pub wrongful_denials: Option<String>,
+    /// The usage above a quota, for the worst caller and window.
+    pub over_admission: Figure,
+    /// The share of honest callers' requests that a limit denied.
+    pub wrongful_denials: Figure,
     /// The time that a completed check adds to a request, without processing time.
     p50_ms: f64,
     p99_ms: f64,
 }
 
 impl Outcome {
-    fn new(name: &str, over_pct: f64, denied_pct: Option<f64>, latency: ResponseLatency) -> Self {
+    fn new(name: &str, limits: &[LimitReport], policy: &Policy, latency: ResponseLatency) -> Self {
+        let prefix = format!("{}/", policy.name);
+        let own: Vec<_> = limits.iter().filter(|limit| limit.name.starts_with(&prefix)).collect();
+        let figure = |measure: Measure| measure.figure(&own).expect("the policy has a limit");
         Self {
             name: name.into(),
-            over_admission: percent(over_pct),
-            wrongful_denials: denied_pct.map(percent),
+            over_admission: figure(Measure::OverAdmission),
+            wrongful_denials: figure(Measure::WrongfulDenials),
             p50_ms: latency.p50_ms,
             p99_ms: latency.p99_ms,
         }
     }
 
     /// Tidegate's row. A report omits the round trips to the node and from there to Redis, so this adds them.
-    pub(super) fn of_run(name: &str, scenario: &Scenario, report: &RunReport) -> Self {
+    pub(super) fn of_run(
+        name: &str,
+        scenario: &Scenario,
+        report: &RunReport,
+        policy: &Policy,
+    ) -> Self {
         let local_round_trip = scenario.topology.round_trips[0][0];
         let hops_ms = local_round_trip.times(2).0 as f64 / 1e3;
         let mut latency = report.latency;
         latency.p50_ms += hops_ms;
         latency.p99_ms += hops_ms;
-        Self::new(name, report.over.worst_pct, report.wrongful_denials_pct, latency)
+        Self::new(name, &report.limits, policy, latency)
     }
 }
 
@@ -102,6 +111,7 @@ impl Alternative {
     pub(super) fn run(
         self,
         scenario: &Scenario,
+        policy: &Policy,
         failure_mode: FailureMode,
     ) -> Result<Outcome, TooManyWindowsError> {
         let Scenario { schedule, topology, .. } = scenario;
@@ -109,7 +119,7 @@ impl Alternative {
         let subjects = Subjects::new(&scenario.policies, &scenario.loads, regions);
         let mut servers: Vec<_> =
             (0..regions).map(|at| self.server(&subjects, at, regions)).collect();
-        let mut ideal = CentralLimiter::new(&subjects);
+        let mut ideal = CentralLimiter::for_scenario(&subjects, scenario);
         let mut ledger = AdmissionLedger::new(&subjects, regions, schedule)?;
         let mut outcomes = CallerOutcomes::new(&subjects, schedule);
 
@@ -128,25 +138,27 @@ impl Alternative {
                 server.counts = CentralLimiter::new(&subjects);
             }
 
-            let is_admitted = if is_reachable(scenario, request.region, at, now) {
-                ledger.record_latency(topology.round_trips[request.region][at]);
-                server.counts.offer(&server.limits, request, time, None, |_, _, _| {})
-            } else {
-                failure_mode == FailureMode::Open
+            let mut charge = |key: usize, cost| {
+                let counted = &subjects.keys[key];
+                let charge = Charge { key, window_id: counted.window.id_at(time), cost };
+                ledger.record_charge(counted, time, &charge, None);
             };
-            if is_admitted {
-                outcomes.record_admission(request.subject, now);
-                for (key, cost) in subjects.costs_of(request) {
-                    let counted = &subjects.keys[key];
-                    let charge = Charge { key, window_id: counted.window.id_at(time), cost };
-                    ledger.record_charge(counted, time, &charge, None);
+            if is_reachable(scenario, request.region, at, now) {
+                let Redis { limits, counts, .. } = server;
+                if counts.offer(limits, request, time, None, |key, _, cost| charge(key, cost)) {
+                    outcomes.record_admission(request.subject, now);
+                } else {
+                    outcomes.record_denial(request.subject, counts.allowing(limits, request, time));
                 }
+                ledger.record_latency(topology.round_trips[request.region][at]);
+            } else if failure_mode == FailureMode::Open {
+                subjects.costs_of(request).for_each(|(key, cost)| charge(key, cost));
+                outcomes.record_admission(request.subject, now);
             }
         }
 
-        let over_pct = ledger.accuracy(&subjects, |key| subjects.keys[key].enforced).over.worst_pct;
-        let honest = honest_requests(&outcomes.groups(scenario, &subjects));
-        Ok(Outcome::new(self.name(), over_pct, honest.falsely_denied_pct(), ledger.latency()))
+        let limits = limit_reports(scenario, &subjects, &ledger, &ideal, &outcomes);
+        Ok(Outcome::new(self.name(), &limits, policy, ledger.latency()))
     }
 
     fn server(self, subjects: &Subjects, region: usize, regions: usize) -> Redis {
@@ -234,7 +246,12 @@ mod tests {
     }
 
     fn over_admission(scenario: &Scenario, failure_mode: FailureMode) -> [String; 3] {
-        Alternative::ALL.map(|it| it.run(scenario, failure_mode).unwrap().over_admission)
+        Alternative::ALL.map(|it| {
+            it.run(scenario, &scenario.policies.policies[0], failure_mode)
+                .unwrap()
+                .over_admission
+                .text
+        })
     }
 
     #[test]
@@ -260,11 +277,13 @@ mod tests {
     fn even_share_denies_and_central_redis_delays_an_honest_caller() {
         let scenario = scenario(1, "{ eu = 1 }", "");
         let sent = crate::run(&scenario, scenario.seed).unwrap().offered as f64;
-        let [whole, share, central] = [WholeQuota, EvenShare, Central]
-            .map(|it| it.run(&scenario, FailureMode::Open).unwrap());
-        assert_eq!(whole.wrongful_denials.unwrap(), "0%");
-        assert_eq!(share.wrongful_denials.unwrap(), percent(100.0 * (sent - 30.0) / sent));
-        assert_eq!(central.wrongful_denials.unwrap(), "0%");
+        let [whole, share, central] = [WholeQuota, EvenShare, Central].map(|it| {
+            it.run(&scenario, &scenario.policies.policies[0], FailureMode::Open).unwrap()
+        });
+        assert_eq!(whole.wrongful_denials.text, "0%");
+        let denied: f64 = share.wrongful_denials.text.trim_end_matches('%').parse().unwrap();
+        assert!((denied - 100.0 * (sent - 30.0) / sent).abs() <= 0.05, "{denied}% of {sent}");
+        assert_eq!(central.wrongful_denials.text, "0%");
         assert!(whole.p50_ms < 2.0 && central.p50_ms.round() == 80.0);
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tidegate_core::policy::{Limit, Scope};
+use tidegate_core::policy::{Limit, Policy, Scope};
 
 use crate::{chaos::traffic::callers::Counter, workload::MAX_COST};
 
@@ -43,12 +43,19 @@ pub(super) struct Scale {
 }
 
 impl Scale {
-    /// Scales to a caller with these counters who sends to this many `regions`. `None` if there are no counters.
-    pub(super) fn new(counters: &[Counter<'_>], regions: usize, demand: f64) -> Option<Self> {
+    /// Scales to a caller with these counters who sends to this many `regions`. `None` if none is the `policy`'s.
+    pub(super) fn new(
+        counters: &[Counter<'_>],
+        policy: &Policy,
+        regions: usize,
+        demand: f64,
+    ) -> Option<Self> {
         let allowance = |limit: &Limit| {
             budget(limit) * if limit.scope == Scope::Region { regions as f64 } else { 1.0 }
         };
-        let Counter { policy, limit, .. } = target(counters, allowance)?;
+        let own: Vec<_> =
+            counters.iter().copied().filter(|it| it.policy.name == policy.name).collect();
+        let limit = target(&own, allowance)?.limit;
         let limits = || counters.iter().map(|counter| counter.limit);
         let cost = cost(limit, limits(), allowance);
         let cost_in = |other: &Limit| if other.unit == limit.unit { cost } else { 1 };
@@ -77,16 +84,11 @@ impl Scale {
 /// one with a unit can be reached before the others, through its cost.
 fn target<'a>(counters: &[Counter<'a>], allowance: impl Fn(&Limit) -> f64) -> Option<Counter<'a>> {
     let is_tightest = |one: &&Counter<'a>| {
-        let mut rivals =
-            counters.iter().filter(|it| it.limit.unit == one.limit.unit && !it.policy.shadow);
+        let mut rivals = counters.iter().filter(|it| it.limit.unit == one.limit.unit);
         rivals.all(|rival| allowance(rival.limit) >= allowance(one.limit))
     };
     let candidates = counters.iter().filter(is_tightest);
-    candidates
-        .min_by_key(|it| {
-            (it.policy.shadow, it.limit.scope == Scope::Region, it.limit.unit.is_none())
-        })
-        .copied()
+    candidates.min_by_key(|it| (it.limit.scope == Scope::Region, it.limit.unit.is_none())).copied()
 }
 
 /// The cost of a request in the unit of `target`. In other units it is 1.
@@ -150,7 +152,8 @@ mod tests {
         let text = format!("[[policy]]\nname = 'api'\nkey = ['user']\nlimit = [{limits}]\n");
         let policies = PolicySet::parse(&text).expect("valid limits");
         let caller = Caller::new(&policies, &policies.policies[0], None, "heavy", 1);
-        Scale::new(&caller.expect("no conditions").counters(), 3, 2.0).expect("a limit")
+        Scale::new(&caller.expect("no conditions").counters(), &policies.policies[0], 3, 2.0)
+            .expect("a limit")
     }
 
     /// The units that the heavy caller asks for.

@@ -1,7 +1,7 @@
 //! Turns the page's state into a scenario file. The page cannot send a scenario itself, because a scenario can name
 //! local files and take any amount of time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -26,25 +26,26 @@ const FLOOD_RATE: f64 = 60.0;
 /// Everything that the user can change.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Setup {
+pub struct Setup {
     /// The text of the policy file.
-    pub policies: String,
+    pub(super) policies: String,
     /// The policy to send traffic to. Defaults to the first.
-    pub policy: String,
+    pub(super) policy: String,
     /// The heavy caller's demand, as a multiple of the quota.
     demand: f64,
     /// Whether the heavy caller sends to all regions, rather than to one.
     roams: bool,
     /// Applies to the alternatives. Tidegate follows the policy.
-    pub failure_mode: FailureMode,
+    pub(super) failure_mode: FailureMode,
     round_trip_ms: u32,
     nodes: u32,
     seed: u32,
-    actions: Vec<Action>,
+    /// Sorted, because a position in the scenario decides which random numbers a fault gets.
+    actions: BTreeSet<Action>,
 }
 
 /// A fault. Times are in seconds since the load began.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Action {
     kind: ActionKind,
@@ -56,22 +57,23 @@ struct Action {
     end: u32,
 }
 
-#[derive(Debug, PartialEq, Deserialize)]
+/// Of two faults of one store, the earlier kind applies.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum ActionKind {
     Partition,
     Crash,
-    Stall,
     Wipe,
+    Stall,
     Flood,
 }
 
 /// The loads that all variants share.
 pub(super) struct Traffic {
     loads: Vec<Value>,
-    /// The number of loads of the heavy caller, which come first.
-    pub heavy_loads: usize,
-    /// Whether it is charged to a limit that supports both consistencies.
+    /// The indices of the heavy caller's loads.
+    pub heavy_loads: BTreeSet<usize>,
+    /// Whether the chosen policy has a limit that supports both consistencies.
     pub has_choice: bool,
     pub scale: Scale,
 }
@@ -93,7 +95,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Derives a heavy caller and an honest caller for each region, scaled to their tightest limit.
+    /// Derives a heavy caller and an honest caller for each region, scaled to the policy's tightest limit.
     pub(super) fn traffic(
         &self,
         policies: &PolicySet,
@@ -108,7 +110,7 @@ impl Setup {
         let heavy_regions = if self.roams { &REGIONS } else { &REGIONS[1..2] };
         let counters = heavy.counters();
         let count = counters.len();
-        let scale = Scale::new(&counters, heavy_regions.len(), self.demand);
+        let scale = Scale::new(&counters, policy, heavy_regions.len(), self.demand);
         let Some(scale) = scale.filter(|_| count <= MAX_LIMITS) else {
             let message =
                 format!("{count} limits apply to a caller; `play` needs 1 to {MAX_LIMITS}");
@@ -130,22 +132,25 @@ impl Setup {
         };
         let heavy_rate = scale.heavy_requests / f64::from(DURATION_S);
         let mut loads = vec![load("heavy caller", &heavy, heavy_rate, heavy_regions)];
-        for action in self.actions.iter().filter(|action| action.kind == ActionKind::Flood) {
-            let mut flood =
-                load(&format!("flood {}", loads.len()), &heavy, FLOOD_RATE, &[&action.region]);
-            flood["start"] = seconds(action.start).into();
-            flood["end"] = seconds(action.end).into();
-            loads.push(flood);
-        }
-        let heavy_loads = loads.len();
-
         let honest_rate = scale.honest_requests / f64::from(DURATION_S);
         for (index, region) in REGIONS.into_iter().enumerate() {
             let name = format!("honest caller in {region}");
             loads.push(load(&name, &caller("honest", 2 + index)?, honest_rate, &[region]));
         }
 
-        let has_choice = counters.iter().any(|counter| has_choice(counter.limit));
+        // Floods come last, so that adding one leaves the other callers' traffic as it is.
+        let mut heavy_loads = BTreeSet::from([0]);
+        for action in self.actions.iter().filter(|action| action.kind == ActionKind::Flood) {
+            let name = format!("flood {}", heavy_loads.len());
+            let mut flood = load(&name, &heavy, FLOOD_RATE, &[&action.region]);
+            flood["start"] = seconds(action.start).into();
+            flood["end"] = seconds(action.end).into();
+            heavy_loads.insert(loads.len());
+            loads.push(flood);
+        }
+
+        let has_choice =
+            counters.iter().any(|it| it.policy.name == policy.name && has_choice(it.limit));
         Ok(Traffic { loads, heavy_loads, has_choice, scale })
     }
 

@@ -37,6 +37,8 @@ use reservations::{ClientSettlement, OpenHold, ReservationPlan};
 use scheduling::{CallInFlight, JobEvent, SimJob};
 use streams::SimStreams;
 
+pub(crate) use report::limit_reports;
+
 mod calls;
 mod credits;
 mod expectations;
@@ -262,7 +264,7 @@ impl<'a> Simulation<'a> {
             network: SimNetwork::new(topology.clone(), seed),
             sources: ArrivalSource::all(&scenario.loads, &subjects.first_of_load, seed, all_load),
             balance: RandomStream::new(seed, "balance", 0),
-            central: CentralLimiter::new(&subjects),
+            central: CentralLimiter::for_scenario(&subjects, scenario),
             ledger,
             outcomes: CallerOutcomes::new(&subjects, schedule),
             explained: None,

@@ -1,5 +1,7 @@
 //! Sums up a run that has ended, and compares it with the scenario's expectations.
 
+use std::sync::Arc;
+
 use tidegate_core::{
     policy::{Limit, Policy, Scope},
     store_guard::breaker::TripReason,
@@ -8,10 +10,13 @@ use tidegate_core::{
 
 use super::Simulation;
 use crate::{
+    central::CentralLimiter,
     explain::subject_name,
-    ledger::{Accuracy, WindowDeviation},
-    outcomes::honest_requests,
+    ledger::{Accuracy, AdmissionLedger, WindowDeviation},
+    outcomes::{CallerOutcomes, honest_requests},
     report::{CheckerReport, LimitReport, RunReport},
+    scenario::Scenario,
+    subjects::Subjects,
 };
 
 impl Simulation<'_> {
@@ -34,10 +39,7 @@ impl Simulation<'_> {
         let responses = std::mem::take(&mut self.responses);
         let Self { scenario, subjects, ledger, checkers, .. } = &*self;
         let keys = &subjects.keys;
-        let mut limits = Vec::new();
-        for policy in &scenario.policies.policies {
-            limits.extend(policy.limits.iter().map(|limit| self.limit_report(policy, limit)));
-        }
+        let limits = limit_reports(scenario, subjects, ledger, &self.central, &self.outcomes);
         let mut warnings = scenario.warnings();
         let untested = limits.iter().filter(|limit| limit.charged > 0 && !limit.reached_quota);
         warnings.extend(untested.map(|limit| {
@@ -98,16 +100,22 @@ impl Simulation<'_> {
         };
         RunReport { missed: scenario.expect.missed_by(&report), ..report }
     }
+}
 
-    fn limit_report(&self, policy: &Policy, limit: &Limit) -> LimitReport {
-        let subjects = &self.subjects;
-        let accuracy =
-            self.ledger.accuracy(subjects, |key| subjects.keys[key].key.limit == limit.id);
-        let worst_key = self
-            .ledger
+/// Measures each limit of a scenario, whichever limiter has decided its requests.
+pub(crate) fn limit_reports(
+    scenario: &Scenario,
+    subjects: &Subjects,
+    ledger: &AdmissionLedger,
+    central: &CentralLimiter,
+    outcomes: &CallerOutcomes,
+) -> Vec<LimitReport> {
+    let report = |(policy, limit): (&Arc<Policy>, &Limit)| {
+        let accuracy = ledger.accuracy(subjects, |key| subjects.keys[key].key.limit == limit.id);
+        let worst_key = ledger
             .worst_key(subjects, |key| accuracy.over.worst_pct > 0.0 && key.key.limit == limit.id);
-        let reached_quota = self.central.reached_quota(subjects, limit.id);
-        let (honest, most_denied) = self.outcomes.honest_under(subjects, limit.id);
+        let reached_quota = central.reached_quota(subjects, limit.id);
+        let (honest, most_denied) = outcomes.honest_under(subjects, limit.id);
         let is_charged = accuracy.charged > 0;
         let is_tested = is_charged || honest.falsely_denied > 0;
         LimitReport {
@@ -117,7 +125,10 @@ impl Simulation<'_> {
             shadow: policy.shadow,
             charged: accuracy.charged,
             reached_quota,
-            hidden: !reached_quota && self.central.denied_heaviest_caller(subjects, limit.id),
+            misses_partitions: limit.scope == Scope::Global
+                && reached_quota
+                && central.misses_partitions(subjects, limit.id),
+            hidden: !reached_quota && central.denied_heaviest_caller(subjects, limit.id),
             most_over_admitted: worst_key.map(|key| subjects.keys[key].caller.clone()),
             most_denied: most_denied.map(|subject| subject_name(subjects, subject)),
             over_admission_pct: is_charged.then_some(accuracy.over.worst_pct),
@@ -126,5 +137,10 @@ impl Simulation<'_> {
             wrongful_denials_pct: honest.falsely_denied_pct().filter(|_| is_tested),
             accuracy,
         }
-    }
+    };
+    let policies = scenario.policies.policies.iter();
+    policies
+        .flat_map(|policy| policy.limits.iter().map(move |limit| (policy, limit)))
+        .map(report)
+        .collect()
 }

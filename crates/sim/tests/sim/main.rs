@@ -11,6 +11,7 @@ mod documents;
 mod explain;
 mod faults;
 mod loads;
+mod play;
 mod policy_keys;
 mod reports;
 mod runs;

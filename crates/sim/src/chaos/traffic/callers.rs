@@ -53,6 +53,10 @@ impl<'a> Caller<'a> {
         for other in &policies.policies {
             caller.identify(other);
         }
+        // Loads with equal attributes count as one caller, even if they only share a quota.
+        if caller.attributes.iter().all(|(_, value)| !value.contains(&caller.name)) {
+            caller.set_if_missing("caller", &caller.name.clone());
+        }
         Some(caller)
     }
 
