@@ -214,3 +214,31 @@ async fn address_in_use_exits_2_and_names_setting() {
     // Nothing else was wrong.
     site.serve_ready(&spec, &site.config(&spec, &[])).await.stop().await;
 }
+
+#[tokio::test]
+async fn one_refusal_names_everything_that_billing_on_redis_needs() {
+    let site = Site::new(&POLICIES.replace("key =", "labels = [\"api_key\"]\nkey ="));
+    let spec = site.spec("local", "local-0");
+    let redis = RedisServer::start().await.unwrap();
+    let config = |listen: &str, store: &str, cluster: &str| {
+        let (http, admin, url) = (spec.http, spec.admin, redis.url());
+        format!(
+            "policies = 'policies.toml'\n[listen]\nhttp = '0.0.0.0:{http}'\nadmin = '127.0.0.1:{admin}'\ndrain = '0s'\n\
+             {listen}\n[store]\nurl = '{url}'\n{store}\n{cluster}"
+        )
+    };
+
+    let (code, log) = site.rejected(&spec, &config("", "", "")).await;
+    let refusals: Vec<_> = log.lines().filter(|line| line.starts_with("- ")).collect();
+    assert_eq!((code, refusals.len()), (Some(2), 3), "{log}");
+    for (refusal, line) in
+        refusals.iter().zip(["secret_file = ", "check_token_file = ", "appendonly yes"])
+    {
+        assert!(refusal.contains(line), "{refusal}");
+    }
+
+    site.write("check-token", &"t".repeat(32));
+    let fixed =
+        config("check_token_file = 'check-token'", "allow_volatile = true", &spec.cluster_of_one());
+    site.serve_ready(&spec, &fixed).await.stop().await;
+}

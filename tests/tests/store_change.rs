@@ -193,6 +193,8 @@ async fn a_snapshot_from_before_a_crash_moves_as_a_known_loss() {
 async fn a_snapshot_under_a_generated_hash_key_stops_the_start_until_it_is_moved_away() {
     let host = Host::new();
     host.start_with_usage(&host.without_secret()).await.stop().await;
+    // Release 0.6 kept the key only in the snapshot.
+    fs::remove_file(host.state_file("hash-key")).unwrap();
 
     let redis = RedisServer::start().await.unwrap();
     let config = host.on_redis(&redis);
@@ -204,6 +206,23 @@ async fn a_snapshot_under_a_generated_hash_key_stops_the_start_until_it_is_moved
 
     fs::remove_file(host.state_file(SNAPSHOT)).unwrap();
     host.start(&config).await.stop().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_moves_under_the_hash_key_that_its_node_has_generated() {
+    let host = Host::new();
+    host.start_with_usage(&host.without_secret()).await.stop().await;
+
+    let redis = RedisServer::start().await.unwrap();
+    let config = host.on_redis(&redis);
+    host.assert_refuses(&config, "hash_key_file = ").await;
+
+    fs::copy(host.state_file("hash-key"), host.site.home().join("hash-key")).unwrap();
+    let served = host.start(&format!("{config}hash_key_file = \"hash-key\"\n")).await;
+    host.wait_for_move().await;
+    assert_eq!(served.node.used(&ACME).await, Ok(900));
+    wait_for_bill(&served.node, "", 900).await;
+    served.stop().await;
 }
 
 #[tokio::test]

@@ -110,7 +110,7 @@ impl LimiterBuilder {
                 let address = *advertise.insert(advertise::address(cluster).await?);
                 cluster.remove_own_seeds(address);
             }
-            durability::check(&self.config, &self.policies).await?;
+            durability::require_durable_store(&self.config, &self.policies).await?;
             let late_measurement =
                 round_trip::adapt_timeouts(&mut self.config, &self.metrics.problems).await?;
             Ok(PreparedLimiter { parts: self, advertise, late_measurement })
@@ -164,8 +164,7 @@ impl PreparedLimiter {
         let secret = match &config.cluster {
             Some(cluster) => cluster.keys.hash_key,
             None if config.has_public_secret() => PUBLIC_SECRET,
-            // A lone node's secret only has to outlast it in its snapshot.
-            None => kept_secret.unwrap_or_else(|| Secret(rand::random())),
+            None => kept_secret.map_or_else(|| store_change::new_hash_key(&config), Ok)?,
         };
         let settings = LimiterSettings {
             secret,

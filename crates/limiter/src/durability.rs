@@ -21,7 +21,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 /// Fails if billed usage would have only one copy, in the memory of this process or of a Redis that no node has used yet.
 ///
 /// Call it before anything writes to the store or the state directory, or the next attempt would not look new.
-pub(crate) async fn check(
+pub async fn require_durable_store(
     config: &LimiterConfig,
     policies: &PolicySet,
 ) -> Result<(), LimiterError> {

@@ -76,7 +76,7 @@ pub mod internal {
             CallerId, CustomerDirectory, EventData, ParseCallerIdError, RankBy, ThresholdEvent,
             UtcTime,
         },
-        durability::{refuses_billed_limits, store_warnings},
+        durability::{refuses_billed_limits, require_durable_store, store_warnings},
         network::ClusterNetwork,
         resume::check_state_directory,
         service::{CanaryCounts, DescriptorRequest, LimiterSettings},

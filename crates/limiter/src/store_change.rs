@@ -4,12 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
-use tidegate_core::{policy::PolicySet, time::ClusterTime};
+use tidegate_core::{ids::Secret, policy::PolicySet, time::ClusterTime};
 use tidegate_store::{
     MemoryStore,
     snapshot::{self, LoadedSnapshot},
 };
-use tidegate_system::{clock::SystemClock, files};
+use tidegate_system::{clock::SystemClock, files, secret::ClusterSecret};
 use tokio::task;
 use tracing::{debug, warn};
 
@@ -24,6 +24,8 @@ const BILLED_FILE: &str = "store.billed";
 /// Exists while the snapshot is moving. Release 0.6 left snapshots in the directories of nodes on Redis, and their
 /// usage may have been imported since.
 const MOVING_FILE: &str = "counts.snapshot.moving";
+/// The hash key that a node without a cluster has generated. With it, the snapshot can move into a cluster.
+const HASH_KEY_FILE: &str = "hash-key";
 /// The largest `store.max_records`, since Redis has no such setting. Tables grow on demand.
 const MAX_RECORDS: usize = 100_000_000;
 
@@ -33,6 +35,18 @@ pub(crate) struct MovingSnapshot {
     /// When it was written, if the previous process may have admitted usage after that.
     pub(crate) before_crash: Option<ClusterTime>,
     directory: PathBuf,
+}
+
+/// Returns the hash key of a node that has neither a cluster nor a snapshot yet. Later starts take it from the snapshot.
+pub(crate) fn new_hash_key(config: &LimiterConfig) -> Result<Secret, LimiterError> {
+    let Some(directory) = config.state_dir.path() else { return Ok(Secret(rand::random())) };
+    let path = directory.join(HASH_KEY_FILE);
+    if !path.exists() {
+        files::replace_with(&path, ClusterSecret::generate().as_bytes())
+            .map_err(|error| failed(directory, format!("cannot write {HASH_KEY_FILE}: {error}")))?;
+    }
+    let key = ClusterSecret::read(&path).map(|secret| secret.key);
+    key.map_err(|error| failed(directory, error.to_string()))
 }
 
 /// Fails if the node must not start on the configured store. Changes nothing.
@@ -100,7 +114,13 @@ fn inspect(
     }
 
     let found = snapshot::inspect(&path, &config.store_claim(), max_records, clock);
+    let key_file = directory.join(HASH_KEY_FILE);
+    let lacks_own_key = ClusterSecret::read(&key_file)
+        .is_ok_and(|own| config.cluster.as_ref().is_some_and(|it| it.keys.hash_key != own.key));
     match found.map_err(LimiterError::of_file("state_dir", &path))? {
+        LoadedSnapshot::Rejected { .. } if is_billed && lacks_own_key => {
+            Err(failed(directory, hash_key_refusal(&key_file)))
+        }
         LoadedSnapshot::Rejected { reason } if is_billed => {
             Err(failed(directory, snapshot_refusal(&reason)))
         }
@@ -120,6 +140,15 @@ fn billed_usage_refusal(bound_to: &str, wanted: &str) -> String {
          stop the node, delete {BILLED_FILE}, start with the new settings, and run `tidegate import`",
         bound_to.trim_end().escape_debug(),
         wanted.trim_end(),
+    )
+}
+
+fn hash_key_refusal(key_file: &Path) -> String {
+    format!(
+        "its usage moves into Redis only under the hash key that the node has generated: copy {} beside the \
+         configuration file, and write hash_key_file = \"{HASH_KEY_FILE}\" under [cluster]. To start from zero instead, \
+         move {SNAPSHOT_FILE} away",
+        key_file.display()
     )
 }
 

@@ -13,7 +13,7 @@ use bench::arguments::Bench;
 use cli::{
     caller::{self, Credit, Reset, Usage},
     certs::Certs,
-    commands::{self, Check, Serve},
+    commands::{self, Check},
     exit::{CliError, Exit},
     export::Export,
     import::Import,
@@ -23,6 +23,7 @@ use cli::{
     ready::Ready,
     regions::ClusterCommand,
     runtime,
+    serve::Serve,
     status::Status,
     store::StoreCommand,
     top::Top,
@@ -162,8 +163,8 @@ fn ignored_arguments(command_line: &[OsString]) -> Option<usize> {
 
 fn run(command: Command) -> Result<Exit, CliError> {
     match command {
-        Command::Serve(serve) => commands::serve(serve, false),
-        Command::Webhook(serve) => commands::serve(serve, true),
+        Command::Serve(serve) => serve.run(false),
+        Command::Webhook(serve) => serve.run(true),
         Command::Dev(arguments) => {
             commands::start_logs(commands::LogFormat::Text)?;
             dev::run(&arguments)

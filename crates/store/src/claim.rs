@@ -27,8 +27,17 @@ impl StoreClaim {
     /// Creates a node's claim. `hash_key` is `None` for a node without a cluster.
     pub fn new(region: &RegionName, hash_key: Option<Secret>) -> Self {
         let Some(hash_key) = hash_key else { return Self(format!("{region} {STANDALONE}")) };
+        Self::with_fingerprint(region.as_str(), hash_key)
+    }
+
+    fn with_fingerprint(region: &str, hash_key: Secret) -> Self {
         let fingerprint = CallerHasher::new(&hash_key).part("store claim").finish();
         Self(format!("{region} {:016x}", fingerprint.0[0]))
+    }
+
+    /// The claim that a standalone store would have in a cluster with the same hash key.
+    pub(crate) fn in_cluster(&self, hash_key: Secret) -> Option<Self> {
+        Some(Self::with_fingerprint(self.region().filter(|_| self.is_standalone())?, hash_key))
     }
 
     /// Records how many shards the store has.

@@ -10,7 +10,10 @@ use std::{
 
 use data_encoding::HEXLOWER;
 use parking_lot::RwLock;
-use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::{
+    hkdf::{HKDF_SHA256, Salt},
+    rand::SystemRandom,
+};
 use tidegate_core::ids::{CallerHasher, Secret};
 
 /// The maximum size of a secret file.
@@ -152,6 +155,12 @@ pub struct ClusterSecret {
 }
 
 impl ClusterSecret {
+    /// Returns the contents of a new secret file or token file.
+    pub fn generate() -> String {
+        let random = ring::rand::generate::<[u8; SECRET_DIGITS / 2]>(&SystemRandom::new());
+        HEXLOWER.encode(&random.expect("the system has random numbers").expose()) + "\n"
+    }
+
     /// Reads a file of 64 to 128 hexadecimal digits. Their case and surrounding whitespace do not matter.
     pub fn read(file: &Path) -> Result<Self, SecretFileError> {
         read_file(file, Self::from_bytes)

@@ -1,4 +1,4 @@
-//! The commands `serve` and `check`.
+//! The command `check`, and the process around a running node.
 
 use std::{
     path::{Path, PathBuf},
@@ -10,8 +10,8 @@ use tidegate_client::Error as ClientError;
 use tidegate_listener::runtime_builder;
 use tidegate_node::{
     config::NodeConfig,
-    server::{Options, Server, ServerError, WanLinks, check_files},
-    telemetry::{self, LogOutput, TraceSettings},
+    server::{Options, Server, ServerError},
+    telemetry::{self, LogOutput},
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,26 +26,6 @@ use super::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
-
-/// `tidegate serve` and `tidegate webhook`.
-#[derive(Debug, Args)]
-pub(crate) struct Serve {
-    /// Configuration file. Default: a single region with the memory store, serving HTTP on 127.0.0.1:8080.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
-    /// Validate the configuration and the files it references, then exit.
-    #[arg(long)]
-    pub(crate) check: bool,
-    /// Enable PUT /v1/faults, which injects partitions, latency and packet loss between regions.
-    #[arg(long)]
-    pub(crate) enable_faults: bool,
-    /// Log format.
-    #[arg(long, value_enum, default_value_t, env = "TIDEGATE_LOG_FORMAT")]
-    pub(crate) log_format: LogFormat,
-    /// File of simulated latencies to other regions.
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub(crate) wan: Option<PathBuf>,
-}
 
 /// `tidegate check`.
 #[derive(Debug, Args)]
@@ -80,45 +60,6 @@ pub(super) fn start_log_queue() -> Result<(), CliError> {
 /// Validates a node's configuration file, reporting all errors at once.
 pub(crate) fn validate_config(file: &Path) -> Result<(), CliError> {
     NodeConfig::load(Some(file)).map(drop).map_err(CliError::usage)
-}
-
-/// Prints every error in a configuration file and the files it references.
-fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
-    let mut errors = match NodeConfig::load(file) {
-        Ok(config) => check_files(&config),
-        Err(error) => vec![error.to_string()],
-    };
-    errors.extend(TraceSettings::from_environment().err().map(|error| error.to_string()));
-    for problem in &errors {
-        output::line(problem);
-    }
-    Ok(if errors.is_empty() { Exit::Done } else { Exit::Usage })
-}
-
-/// Runs a node until shutdown, or only validates its files. `takes_webhooks` is set for `tidegate webhook`.
-pub(crate) fn serve(arguments: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
-    let Serve { config, check, enable_faults, log_format, wan } = arguments;
-    start_logs(log_format)?;
-    if check {
-        return check_config(config.as_deref());
-    }
-    start_log_queue()?;
-    let config = NodeConfig::load(config.as_deref()).map_err(CliError::usage)?;
-    if config.webhook.is_some() != takes_webhooks {
-        return Err(CliError::usage(if takes_webhooks {
-            "the configuration has no [webhook]: see config/webhook.example.toml"
-        } else {
-            "the configuration has [webhook]: run `tidegate webhook` with it, or remove that table"
-        }));
-    }
-    let options = Options {
-        enable_faults,
-        wan: wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?,
-        traces: TraceSettings::from_environment().map_err(CliError::usage)?,
-        #[cfg(feature = "envoy")]
-        ratelimit: None,
-    };
-    run_node(config, options).map(|()| Exit::Done)
 }
 
 /// Runs a node with these settings until it has stopped.

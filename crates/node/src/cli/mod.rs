@@ -31,6 +31,7 @@ pub(crate) mod ready;
 pub(crate) mod regions;
 pub(crate) mod request;
 pub(crate) mod schema;
+pub(crate) mod serve;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod top;
@@ -41,12 +42,6 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
         CliError::broken(format_args!("cannot start: {error} (too many open files?)"))
     })
-}
-
-/// Generates the contents of a secret or token file: 64 hexadecimal digits and a newline.
-pub(crate) fn random_secret() -> String {
-    let [high, low]: [u128; 2] = rand::random();
-    format!("{high:032x}{low:032x}\n")
 }
 
 /// Prints an error or a hint for the operator.

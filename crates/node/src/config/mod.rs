@@ -3,6 +3,7 @@
 
 use std::{
     env::{self, VarError},
+    fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
@@ -10,12 +11,14 @@ use std::{
 
 use axum::http::StatusCode;
 use jsonwebtoken::Algorithm;
+use tempfile::NamedTempFile;
 use tidegate_core::policy::{DescriptorSettings, IpNetwork};
 use tidegate_limiter::config::{ConfigError, LimiterConfig, Variables, load_file, raw::parse};
 use tidegate_listener::{ListenAddress, ListenTls};
-use tidegate_system::secret::BearerToken;
+use tidegate_system::secret::{BearerToken, ClusterSecret};
 #[cfg(feature = "webhooks")]
 use tidegate_webhook::{NotifyConfig, WebhookConfig};
+use toml::Spanned;
 
 #[cfg(feature = "postgres")]
 pub use customers::CustomerQueries;
@@ -267,17 +270,55 @@ impl IdentityConfig {
 impl NodeConfig {
     /// Loads a configuration file. Without one, defaults to a single region, the memory store and loopback addresses.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
-        match file {
-            Some(file) => load_file(file, |text, directory| {
-                let default_state_dir =
-                    state_dir::default_for(file, env::var_os("STATE_DIRECTORY"));
-                Self::parse_with(text, directory, &|name| env::var(name), |raw| raw::ConfigFile {
-                    default_state_dir,
-                    ..raw
-                })
-            }),
-            None => Self::parse("", Path::new("")),
-        }
+        file.map_or_else(|| Self::parse("", Path::new("")), |file| Self::load_with(file, |raw| raw))
+    }
+
+    /// Loads a file as if it named the secret that it lacks, to find out what else a start would need.
+    pub fn load_assuming_secret(file: &Path) -> Option<Self> {
+        let secret = NamedTempFile::new().ok()?;
+        fs::write(&secret, ClusterSecret::generate()).ok()?;
+        let assume = |mut raw: raw::ConfigFile| {
+            let cluster = raw.cluster.get_or_insert_with(|| Spanned::new(0..0, Default::default()));
+            let path = Spanned::new(0..0, secret.path().display().to_string());
+            cluster.get_mut().secret_file.get_or_insert(path);
+            raw
+        };
+        Self::load_with(file, assume).ok()
+    }
+
+    fn load_with(
+        file: &Path,
+        change: impl FnOnce(raw::ConfigFile) -> raw::ConfigFile,
+    ) -> Result<Self, ConfigError> {
+        let add_defaults = |raw: raw::ConfigFile| {
+            let policies = match raw.policies.as_ref().map(Spanned::get_ref) {
+                Some(raw::PoliciesSetting::File(path)) => Some(path.as_str()),
+                Some(raw::PoliciesSetting::Table(table)) => {
+                    table.source.get_ref().strip_prefix("file:")
+                }
+                None => None,
+            };
+            let default_state_dir = state_dir::default_with(file, policies.map(Path::new));
+            change(raw::ConfigFile { default_state_dir, ..raw })
+        };
+        load_file(file, |text, directory| {
+            Self::parse_with(text, directory, &|name| env::var(name), add_defaults)
+        })
+    }
+
+    /// The defaults, with a policy file and any further `tables`. The state directory is beside that file.
+    ///
+    /// # Errors
+    ///
+    /// Returns every problem in the tables.
+    pub fn of_policies(file: &Path, tables: &str) -> Result<Self, ConfigError> {
+        let path = toml::Value::from(file.to_string_lossy().replace("${", "$${"));
+        let default_state_dir = state_dir::default_for(file, env::var_os("STATE_DIRECTORY"));
+        let text = format!("policies = {path}\n{tables}");
+        Self::parse_with(&text, Path::new(""), &|name| env::var(name), |raw| raw::ConfigFile {
+            default_state_dir,
+            ..raw
+        })
     }
 
     /// Parses a configuration string. Relative paths are resolved against `directory`.

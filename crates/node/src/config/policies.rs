@@ -62,9 +62,12 @@ pub struct PolicyConfig {
 }
 
 impl PolicyConfig {
+    /// The name of the cache in the state directory.
+    pub(super) const CACHE_FILE: &str = "policies.json";
+
     /// Expands the `policies = "PATH"` shorthand, whose cache is in the state directory.
     pub fn of_file(path: PathBuf, state_dir: Option<&Path>) -> Self {
-        let cache = state_dir.map(|directory| directory.join("policies.json"));
+        let cache = state_dir.map(|directory| directory.join(Self::CACHE_FILE));
         Self { source: SourceAddress::File(path), cache, canary: None }
     }
 }

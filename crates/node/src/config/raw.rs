@@ -25,7 +25,7 @@ const JWT_ALGORITHMS: [&str; 13] = [
 #[schemars(title = "Settings of a Tidegate node")]
 #[schemars(extend("dependencies" = { "cluster": ["region"] }))]
 pub(super) struct ConfigFile {
-    /// The node's region. Required with `[cluster]`.
+    /// The node's region. Required with `[cluster]`, unless the node is on Redis and names no seeds or other regions.
     #[schemars(with = "Option<syntax::Name>", extend("default" = "local"))]
     pub(super) region: Option<SpannedText>,
     /// The node's name, unique in its region. The default is `<region>-0`. In a cluster, it comes from `cluster.cert`,
@@ -41,7 +41,7 @@ pub(super) struct ConfigFile {
     pub(super) customers: Option<Spanned<CustomersTable>>,
     /// The directory for the memory store's snapshot, usage that Redis has not taken yet, and the last good policies.
     /// Each node needs its own. Defaults to `$STATE_DIRECTORY`, or else to `NAME.state` beside `NAME.toml` if that can
-    /// be created. With `false`, the node keeps nothing across a restart.
+    /// be created. A directory that `serve --policies` has left beside the policy file is continued instead. With `false`, the node keeps nothing across a restart.
     #[schemars(with = "Option<StateDirSetting>")]
     pub(super) state_dir: Option<Spanned<StateDirSetting>>,
     /// Listener addresses, TLS and authentication.
@@ -210,7 +210,8 @@ pub(super) struct PoliciesTable {
     #[schemars(with = "Option<syntax::Path>", extend("default" = "policies.toml"))]
     pub(super) base: Option<SpannedText>,
     /// A file that caches the last known good policies, so the node can start while the source is down or invalid. Each
-    /// node needs its own. The default is `<node>.policies.json`.
+    /// node needs its own. The default is `<node>.policies.json` beside this file, or `policies.json` in `state_dir` if
+    /// that cannot be created.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) cache: Option<SpannedText>,
     /// The CA that signed the source's certificate (PEM). The default is the system trust store.

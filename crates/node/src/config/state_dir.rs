@@ -22,6 +22,23 @@ pub(super) fn default_for(file: &Path, from_systemd: Option<OsString>) -> Option
     })
 }
 
+/// Like [`default_for`], but it continues what `serve --policies` has kept, or adding a configuration file would start
+/// every bill from zero.
+pub(super) fn default_with(file: &Path, policies: Option<&Path>) -> Option<PathBuf> {
+    let own = default_for(file, env::var_os("STATE_DIRECTORY"));
+    let earlier =
+        policies.map(|policies| directory_of(file).join(policies).with_extension("state"));
+    let is_new =
+        env::var_os("STATE_DIRECTORY").is_none() && own.as_ref().is_none_or(|it| !it.exists());
+    earlier.filter(|directory| is_new && directory.is_dir()).or(own)
+}
+
+/// Whether a file exists, or can be created.
+pub(super) fn has_place(file: &Path) -> bool {
+    let directory = directory_of(file);
+    file.exists() || is_writable(directory) || !directory.exists()
+}
+
 /// Explains why a node would forget its counts at a restart although nobody asked for that, and how to fix it.
 pub(crate) fn forgetfulness(config: &LimiterConfig) -> Option<String> {
     let StoreBackend::Memory(store) = &config.store else { return None };
@@ -67,6 +84,29 @@ mod tests {
             Some("/var/lib/a".into())
         );
         assert_eq!(default_for(Path::new("/dev/stdin"), None), None);
+    }
+
+    #[test]
+    fn a_configuration_file_continues_the_directory_of_its_policies() {
+        let home = tempfile::tempdir().unwrap();
+        let path = |name: &str| home.path().join(name);
+        fs::write(path("limits.toml"), "").unwrap();
+        let state_of = |config: NodeConfig| config.limiter.state_dir.path().map(PathBuf::from);
+        let configured = |text: &str| {
+            fs::write(path("node.toml"), text).unwrap();
+            state_of(NodeConfig::load(Some(&path("node.toml"))).unwrap())
+        };
+        assert_eq!(configured("policies = 'limits.toml'"), Some(path("node.state")));
+
+        let earlier = state_of(NodeConfig::of_policies(&path("limits.toml"), "").unwrap());
+        assert_eq!(earlier, Some(path("limits.state")));
+        fs::create_dir(path("limits.state")).unwrap();
+        assert_eq!(configured("policies = 'limits.toml'"), earlier);
+        assert_eq!(configured("policies.source = 'file:limits.toml'"), earlier);
+        assert_eq!(configured("policies = 'limits.toml'\nstate_dir = 'own'"), Some(path("own")));
+
+        fs::create_dir(path("node.state")).unwrap();
+        assert_eq!(configured("policies = 'limits.toml'"), Some(path("node.state")));
     }
 
     #[test]

@@ -12,7 +12,8 @@ use super::{
     layout::{DevStore, NodeLayout, RegionLayout},
     wan,
 };
-use crate::cli::{customers::CustomerSettings, exit::CliError, random_secret};
+use crate::cli::{customers::CustomerSettings, exit::CliError};
+use tidegate_system::secret::ClusterSecret;
 
 /// Much longer than the default, because the whole cluster shares one machine and a stall should not look like a store
 /// outage.
@@ -38,7 +39,7 @@ pub(super) fn write(
     wan: Wan,
 ) -> Result<Vec<NodeFiles>, CliError> {
     let secret = root.join("secret");
-    write_file(&secret, &random_secret())?;
+    write_file(&secret, &ClusterSecret::generate())?;
     let customers = customers.map(|it| it.text("\n[customers]", "", " = ")).unwrap_or_default();
     let mut files = Vec::new();
     for region in regions {
@@ -182,7 +183,7 @@ mod tests {
     fn parsed(store: &DevStore) -> NodeConfig {
         let home = tempfile::tempdir().expect("a directory");
         let secret = home.path().join("secret");
-        fs::write(&secret, random_secret()).expect("writes");
+        fs::write(&secret, ClusterSecret::generate()).expect("writes");
         let shared = Shared {
             token: None,
             policies: Path::new("/etc/a \"b\" ${c}.toml"),

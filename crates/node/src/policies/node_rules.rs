@@ -43,9 +43,10 @@ pub(crate) fn adapt(
     {
         rejections.push(format!(
             "{source}: policy \"{}\", limit \"{}\": is billed, but anyone who can reach {address} (`{setting}`) could \
-             charge any customer: set listen.check_token_file or listen.client_ca in the node's configuration, or write \
-             listen.trusted_network = true if only your own services can reach it. If the limit is not money, write \
-             billed = false",
+             charge any customer: run `openssl rand -hex 32 > check-token`, write check_token_file = \"check-token\" under \
+             [listen], and give your clients that token. Instead of listen.check_token_file, you can set listen.client_ca, \
+             or write listen.trusted_network = true if only your own services can reach it. If the limit is not money, \
+             write billed = false",
             policy.name, limit.name,
         ));
     }

@@ -1,12 +1,14 @@
 //! `tidegate serve --check`: validates every file read at startup and reports all errors at once.
 
-use std::{fs::File, path::Path};
+use std::{fs::File, path::Path, sync::Arc};
 
 use tidegate_cluster::transport;
+use tidegate_core::policy::PolicySet;
 use tidegate_customers::cache;
 use tidegate_limiter::{
+    LimiterError,
     config::{CertificateFiles, StoreBackend},
-    internal::check_state_directory,
+    internal::{check_state_directory, require_durable_store},
 };
 use tidegate_listener::ListenAddress;
 
@@ -24,7 +26,10 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
         errors.extend(read.err().map(|error| error.to_string()));
     };
     let policies = policies::check(config);
-    let is_billed = matches!(policies, Ok(true));
+    let is_billed = match &policies {
+        Ok(policies) => policies.as_ref().is_none_or(|it| it.billed_limits().next().is_some()),
+        Err(_) => unguarded_policies(config).is_some_and(|it| it.billed_limits().next().is_some()),
+    };
     check(policies.map(drop).map_err(Into::into));
     check(descriptors::read_configured(config).map(drop).map_err(Into::into));
     #[cfg(feature = "webhooks")]
@@ -62,6 +67,20 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
         errors.extend(missing_directory("listen.http", socket));
     }
     errors
+}
+
+/// Returns the reason if the store is not safe for the billed limits. Connects to it, but writes nothing.
+pub async fn check_durability(config: &NodeConfig) -> Option<String> {
+    let policies = unguarded_policies(config)?;
+    let refusal = require_durable_store(&config.limiter, &policies).await.err()?;
+    matches!(refusal, LimiterError::VolatileStore { .. }).then(|| refusal.to_string())
+}
+
+/// The policies, even if they are refused because the node lacks a check token.
+fn unguarded_policies(config: &NodeConfig) -> Option<Arc<PolicySet>> {
+    let mut trusting = config.clone();
+    trusting.listen.trusted_network = true;
+    policies::check(&trusting).ok()?
 }
 
 /// Returns an error message if the parent directory of `file` does not exist.

@@ -44,7 +44,7 @@ use reload::{ListenerCertificate, TokenFile, TokenKeys};
 use status::NodeStatus;
 use supervise::{task_result, unexpected_end};
 
-pub use check::check_files;
+pub use check::{check_durability, check_files};
 pub use descriptors::{DescriptorError, is_yaml, read_descriptors};
 pub use error::ServerError;
 pub use listeners::{MAX_ADMIN_CONNECTIONS, RESERVED_CONNECTIONS};

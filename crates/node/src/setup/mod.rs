@@ -11,13 +11,14 @@ use clap::Args;
 use crate::cli::{
     arguments::RawUrl,
     exit::{CliError, Exit},
-    output, print_error, random_secret,
+    output, print_error,
 };
 use addresses::Network;
 use deployment::Deployment;
 use flags::RegionArgument;
 use folder::Folder;
 use gateway::Gateway;
+use tidegate_system::secret::ClusterSecret;
 
 mod addresses;
 mod adopt;
@@ -185,7 +186,7 @@ fn start(args: &Setup, folder: &mut Folder) -> Result<()> {
     }
     for name in SECRET_FILES {
         if !folder.has(name) {
-            folder.set(name, random_secret());
+            folder.set(name, ClusterSecret::generate());
         }
     }
     Ok(())

@@ -145,7 +145,9 @@ fn read(
     reader.finish()?;
 
     // Only the checksum can tell a foreign claim from a damaged one.
-    if let Some(reason) = claim.conflict_with(&stored_claim) {
+    let has_joined_cluster =
+        secret.and_then(|key| stored_claim.in_cluster(key)).as_ref() == Some(claim);
+    if let Some(reason) = claim.conflict_with(&stored_claim).filter(|_| !has_joined_cluster) {
         return Ok(LoadedSnapshot::Rejected { reason });
     }
     if left_out > 0 {

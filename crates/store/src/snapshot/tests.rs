@@ -335,7 +335,8 @@ fn a_foreign_snapshot_is_rejected_and_left_in_place() {
         (other_region, Some(OURS), "region `us`"),
         (claim(Some(OURS)), Some(Secret([8; 16])), "different cluster secret"),
         (claim(Some(OURS)), None, "has no `cluster.secret_file`"),
-        (claim(None), Some(OURS), "`tidegate export`"),
+        (claim(None), Some(Secret([8; 16])), "`tidegate export`"),
+        (StoreClaim::new(&RegionName::new("us").unwrap(), None), Some(OURS), "region `us`"),
     ] {
         save(&directory.file(), &owner, OURS, &directory.store(3)).unwrap();
         let LoadedSnapshot::Rejected { reason } = directory.load(cluster) else {
@@ -344,6 +345,13 @@ fn a_foreign_snapshot_is_rejected_and_left_in_place() {
         assert!(reason.contains(expected), "{reason}");
         assert!(directory.file().exists());
     }
+}
+
+#[test]
+fn a_standalone_snapshot_opens_in_a_cluster_with_its_hash_key() {
+    let directory = SnapshotDirectory::new();
+    save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
+    assert_eq!(directory.restored(Some(OURS)).0.records(), 3);
 }
 
 #[test]

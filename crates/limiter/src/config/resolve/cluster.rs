@@ -15,6 +15,16 @@ use crate::config::{
     raw::{self, SpannedText},
 };
 
+pub(super) const MISSING_SECRET: &str = "nodes on Redis share a secret, and so do those of a cluster: run `openssl rand -hex 32 > \
+    secret`, and write secret_file = \"secret\" under [cluster]";
+
+impl raw::ClusterTable {
+    /// Seeds and a region's address suggest other regions, and each of those would spend the whole of a `strict` quota.
+    pub(super) const fn is_one_region(&self) -> bool {
+        self.regions.is_none() && self.seeds.is_empty() && self.region_address.is_none()
+    }
+}
+
 impl Resolver<'_> {
     pub(super) fn cluster(
         &mut self,
@@ -48,12 +58,7 @@ impl Resolver<'_> {
         let max_clock_skew = self.span("cluster.max_clock_skew", &raw.max_clock_skew);
         let reclaim_after = self.span("cluster.reclaim_after", &raw.reclaim_after);
         let mut regions = optional(&raw.regions, |written| self.regions(written, own));
-        // Seeds and a region's address suggest other regions, and each of those would then spend the whole of a `strict` quota.
-        if raw.regions.is_none()
-            && raw.seeds.is_empty()
-            && raw.region_address.is_none()
-            && is_on_redis
-        {
+        if raw.is_one_region() && is_on_redis {
             let alone = Spanned::new(table.span(), [(own?.to_string(), 1)].into());
             regions = self.regions(&alone, own).map(Some);
         }
@@ -129,7 +134,7 @@ impl Resolver<'_> {
         const HASH_KEY: &str = "cluster.hash_key_file";
         let raw::ClusterTable { secret_file, hash_key_file, .. } = table.get_ref();
         let Some(secret_file) = secret_file else {
-            return self.missing(SECRET, table.span(), "a cluster needs it");
+            return self.missing(SECRET, table.span(), MISSING_SECRET);
         };
         let hash_key_path = optional(hash_key_file, |text| self.path(HASH_KEY, text));
         let keys = ClusterKeys::read(&self.path(SECRET, secret_file)?, hash_key_path?.as_deref());

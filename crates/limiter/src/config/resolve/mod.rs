@@ -84,9 +84,11 @@ impl Resolver<'_> {
         let is_on_redis = matches!(store, Some(StoreBackend::Redis(_)));
         if is_on_redis && raw.cluster.is_none() && !raw.allows_public_secret {
             let url = raw.store.url.as_ref().or(raw.store.url_file.as_ref());
-            let message = "nodes on Redis share a secret: run `openssl rand -hex 32 > secret`, and write \
-                           secret_file = \"secret\" under [cluster]";
-            self.missing::<()>("cluster.secret_file", url.map_or(0..0, Spanned::span), message);
+            self.missing::<()>(
+                "cluster.secret_file",
+                url.map_or(0..0, Spanned::span),
+                cluster::MISSING_SECRET,
+            );
         }
         let cluster =
             optional(raw.cluster, |table| self.cluster(table, region.as_ref(), is_on_redis));
@@ -147,14 +149,17 @@ impl Resolver<'_> {
         self.reject::<()>("store.timeout", written, message);
     }
 
-    /// The node's region, which is optional for a node without peers.
+    /// The node's region, which is optional unless the settings suggest other regions.
     fn region(&mut self, raw: &LimiterTables<'_>) -> Option<RegionName> {
-        match (raw.region, raw.cluster) {
+        let is_on_redis = raw.store.url.is_some() || raw.store.url_file.is_some();
+        let with_others =
+            raw.cluster.as_ref().filter(|table| !(is_on_redis && table.get_ref().is_one_region()));
+        match (raw.region, with_others) {
             (Some(text), _) => self.taken("region", text, RegionName::new(text.get_ref())),
             (None, Some(cluster)) => self.missing(
                 "region",
                 cluster.span(),
-                "a cluster needs it, such as region = \"eu\"",
+                "a cluster needs it, such as region = \"eu\". If the node has run without one, write region = \"local\"",
             ),
             (None, None) => RegionName::new(REGION).ok(),
         }

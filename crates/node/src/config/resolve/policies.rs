@@ -13,6 +13,7 @@ use crate::config::{
     CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
     policies::SourceUrlError,
     raw::{CanaryTable, PoliciesSetting, PoliciesTable},
+    state_dir::has_place,
 };
 
 pub(super) fn read_policies(
@@ -39,9 +40,12 @@ pub(super) fn read_policies(
     let source = read_source(resolver, table);
     let cache = match &table.cache {
         Some(path) => resolver.path("policies.cache", path),
-        None => {
-            limiter.map(|own| resolver.directory.join(format!("{}.policies.json", own.id.node)))
-        }
+        None => limiter.map(|own| {
+            let beside = resolver.directory.join(format!("{}.policies.json", own.id.node));
+            // A mounted configuration is usually read-only.
+            let in_state_dir = own.state_dir.path().map(|it| it.join(PolicyConfig::CACHE_FILE));
+            in_state_dir.filter(|_| !has_place(&beside)).unwrap_or(beside)
+        }),
     };
     let canary =
         table.canary.as_ref().map_or(Some(None), |canary| read_canary(resolver, canary).map(Some));

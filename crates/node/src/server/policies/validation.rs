@@ -1,5 +1,7 @@
 //! Validates the texts of a policy source for this node.
 
+use std::sync::Arc;
+
 use tidegate_core::policy::PolicySet;
 use tidegate_system::clock;
 use tracing::warn;
@@ -16,15 +18,15 @@ use crate::{
 
 /// Validates local policy files as startup would. Remote sources are not contacted.
 ///
-/// Returns whether the policies may bill usage.
-pub(in crate::server) fn check(node: &NodeConfig) -> Result<bool, LoadError> {
-    let Some(config) = &node.policies else { return Ok(false) };
+/// Returns the policies, unless they are all remote.
+pub(in crate::server) fn check(node: &NodeConfig) -> Result<Option<Arc<PolicySet>>, LoadError> {
+    let Some(config) = &node.policies else { return Ok(Some(Arc::default())) };
     let texts = match &config.source {
         SourceAddress::File(path) => source::read_file(path)?,
         SourceAddress::Folder(path) => source::read_directory(path)?,
         #[cfg(feature = "postgres")]
         SourceAddress::Postgres(address) => source::read_path(&address.base)?,
-        SourceAddress::Etcd(_) => return Ok(true),
+        SourceAddress::Etcd(_) => return Ok(None),
     };
     let revalidate = |texts| validate(texts, config, node, Strictness::Start);
     let cached = config.cache.as_deref().and_then(|path| cache::read(path, revalidate).ok()?);
@@ -36,7 +38,7 @@ pub(in crate::server) fn check(node: &NodeConfig) -> Result<bool, LoadError> {
     {
         warn!("if there is usage, the node will keep its cached policies: {refusal}");
     }
-    Ok(new.set.billed_limits().next().is_some())
+    Ok(Some(new.set))
 }
 
 /// Validates an edit of the `cached` policies as a reload does, so that a restart applies nothing that a reload rejects.
