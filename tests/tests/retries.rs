@@ -8,8 +8,10 @@ use serde_json::{Value, json};
 use tidegate_tests::{
     SOON, child,
     cluster::{Cluster, ClusterBuilder},
-    eventually,
+    ensure, eventually,
     node::NodeClient,
+    redis_cluster::RedisCluster,
+    site::{Site, store_with_long_timeout},
 };
 use tokio::time::sleep;
 
@@ -76,6 +78,44 @@ async fn a_retry_charges_only_what_its_first_attempt_has_not() {
     }
     assert_eq!(second.metric("tidegate_uncertain_units_total").await, Ok(0.0));
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_retry_across_shards_is_billed_once() {
+    // With a slot, a check takes a two-phase commit. Without one, its shards are charged in turn.
+    let by_address = "[[policy]]\nname = 'address'\nkey = ['ip']\nlimit = [{ name = 'rate', quota = 1, window = '400d' }]";
+    let site = Site::new(&format!("{POLICIES}\n{by_address}"));
+    let redis = RedisCluster::start(3, 0).await;
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_alone(&spec, &store_with_long_timeout(&redis.url()));
+    let served = site.serve_ready(&spec, &config).await;
+    let node = &served.node;
+    let check = |key: &str, address: u64, id, retry| {
+        let attributes =
+            json!({ "api_key": key, "ip": format!("10.0.{}.{}", address / 256, address % 256) });
+        send(node, "/v1/check", id, retry, json!({ "attributes": attributes }).to_string())
+    };
+    // An export reads the journal, from which the node learns that no older release runs.
+    eventually(SOON, "the node uses every shard", async || {
+        let export = command(node, "export --policy plan").await;
+        ensure(export.status.success(), || format!("{export:?}"))
+    })
+    .await;
+
+    for (key, id) in [("plain", 100), ("general", 200)] {
+        // Half of these never had a first attempt.
+        join_all((id..id + 10).map(|n| check(key, n, n, None))).await;
+        let statuses = join_all((id..id + 20).map(|n| check(key, n, n, Some("0")))).await;
+        assert_eq!((statuses, used(node, key).await), (vec![200; 20], 20), "{key}");
+
+        // The address has no quota left, so these are not listed, whichever shard comes first.
+        for retry in [None, Some("0")] {
+            let statuses = join_all((id..id + 10).map(|n| check(key, n, n + 50, retry))).await;
+            assert_eq!((statuses, used(node, key).await), (vec![429; 10], 20), "{key}");
+        }
+    }
+    assert_eq!(node.metric("tidegate_uncertain_units_total").await, Ok(0.0));
+    served.stop().await;
 }
 
 #[tokio::test]

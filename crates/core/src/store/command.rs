@@ -267,6 +267,14 @@ pub struct StoreCommand {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckId(pub u64);
 
+impl CheckId {
+    /// The ID under which a check is listed while a two-phase commit holds its charges, which may yet be rolled back.
+    #[must_use]
+    pub const fn prepared(self) -> Self {
+        Self(!self.0)
+    }
+}
+
 impl StoreCommand {
     /// Creates a non-idempotent command.
     pub fn new(operations: Vec<Operation>) -> Self {

@@ -7,7 +7,7 @@
 use alloc::{vec, vec::Vec};
 
 use super::{
-    LimitKind, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
+    CheckId, LimitKind, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
     two_phase::{veto, without},
 };
 use crate::{
@@ -20,6 +20,8 @@ use crate::{
 #[derive(Debug)]
 pub struct ChargesInTurn {
     operations: Vec<Operation>,
+    /// The last charge lists these for retries, since only it shows that the whole command is admitted.
+    check_ids: Vec<CheckId>,
     /// The indices of each server's operations, in call order.
     parts: Vec<Vec<usize>>,
     replies: Vec<Option<OperationReply>>,
@@ -59,7 +61,8 @@ impl ChargesInTurn {
             return None;
         }
         let (operations, replies) = (operations.clone(), vec![None; operations.len()]);
-        Some(Self { operations, parts, replies, replied: 0, charged: 0, home: None })
+        let check_ids = command.check_ids.clone();
+        Some(Self { operations, check_ids, parts, replies, replied: 0, charged: 0, home: None })
     }
 
     /// The next command, for the server of this key. After a denial, it only reads.
@@ -68,7 +71,8 @@ impl ChargesInTurn {
         let mut operations: Vec<_> = part.map(|at| self.operations[*at].clone()).collect();
         let key = operations[0].key;
         operations.extend(self.is_denied().then(|| veto(key)));
-        (key, StoreCommand::new(operations))
+        let check_ids = if self.is_deciding() { self.check_ids.clone() } else { Vec::new() };
+        (key, StoreCommand { check_ids, ..StoreCommand::new(operations) })
     }
 
     /// Handles the reply to that command, and returns the whole command's once it is known.
@@ -266,6 +270,21 @@ mod tests {
                 assert!(admitted <= QUOTA && (admitted..=most).contains(&used), "seed {seed}");
             }
         }
+    }
+
+    #[test]
+    fn only_the_last_charge_lists_the_check() {
+        let command = StoreCommand { check_ids: vec![CheckId(7)], ..charge(&[6, 1, 2], 1) };
+        let (mut check, mut servers, mut listed) =
+            (begin(&command).unwrap(), Servers::new(), Vec::new());
+        loop {
+            let next = check.next_command();
+            listed.push((next.0.caller.0[0], next.1.check_ids.len()));
+            if check.handle(servers.apply(&next)).is_some() {
+                break;
+            }
+        }
+        assert_eq!(listed, [(1, 0), (2, 0), (6, 1)]);
     }
 
     #[test]

@@ -18,8 +18,8 @@
 use alloc::{boxed::Box, vec, vec::Vec};
 
 use super::{
-    HoldId, HoldTerms, Idempotency, IdempotencyRecord, LimitKind, OnExpiry, OpKind, Operation,
-    OperationReply, SavedOutcome, StoreCommand, StoreReply,
+    CheckId, HoldId, HoldTerms, Idempotency, IdempotencyRecord, LimitKind, OnExpiry, OpKind,
+    Operation, OperationReply, SavedOutcome, StoreCommand, StoreReply,
 };
 use crate::{
     ids::{Key, LimitId, StoreEpoch},
@@ -48,6 +48,9 @@ pub struct TwoPhaseCommit {
     /// The participants in call order, each with its share of the operations.
     parts: Vec<TwoPhasePart>,
     operations: Vec<Operation>,
+    /// The confirmations list these for retries. They have no deadline, so a retry could overtake them, and the last
+    /// prepare lists them as [prepared](CheckId::prepared).
+    check_ids: Vec<CheckId>,
     /// The hold ID for charges that do not specify one.
     id: HoldId,
     /// How many servers have replied in the prepare phase.
@@ -132,6 +135,7 @@ impl TwoPhaseCommit {
         Some(Self {
             parts,
             operations,
+            check_ids: command.check_ids.clone(),
             id,
             replied: 0,
             denied: false,
@@ -298,7 +302,10 @@ impl TwoPhaseCommit {
         let idempotency = self.participant_key(false);
         let confirms = |(at, part): (usize, &TwoPhasePart)| {
             let operations = self.ends(part, true);
-            let command = |operations| self.command(part, idempotency, operations);
+            let command = |operations| StoreCommand {
+                check_ids: self.check_ids.clone(),
+                ..self.command(part, idempotency, operations)
+            };
             (!operations.is_empty()).then(|| (at, (self.key(part), command(operations))))
         };
         let holding = self.parts.iter().enumerate().filter(|(_, part)| part.holds);
@@ -432,7 +439,10 @@ impl TwoPhaseCommit {
         // A denied charge takes no further holds. The remaining parts keep the replies to their reads.
         let is_denied = self.denied && self.charges();
         if !is_denied && let Some(part) = self.parts.get(self.replied) {
-            let command = self.part_command(part, |operation| self.prepare(operation));
+            let mut command = self.part_command(part, |operation| self.prepare(operation));
+            if self.replied + 1 == self.parts.len() {
+                command.check_ids = self.check_ids.iter().map(|id| id.prepared()).collect();
+            }
             return TwoPhaseStep::Send(self.key(part), command);
         }
 

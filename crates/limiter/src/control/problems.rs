@@ -135,7 +135,7 @@ impl LimiterControl {
         self.board().track(
             ProblemKind::LostUsage,
             status.uncertain_units,
-            "Redis has not replied to some checks, or could not vouch for their retries, so their usage is uncertain: check its latency, `store.timeout` and the permission `+append`. Redis Cluster cannot vouch for a check that spans shards",
+            "Redis has not replied to some checks, or could not vouch for their retries, so their usage is uncertain: check its latency, `store.timeout` and the permission `+append`",
             ProblemBoard::RECURRING,
         );
         self.board().track(

@@ -104,6 +104,7 @@ impl JournalWriter {
                 None => running.push((gap.process.node, gap.from)),
             }
         }
+        self.limiter.set_has_siblings_of_0_6(!running.is_empty());
         Ok(running)
     }
 

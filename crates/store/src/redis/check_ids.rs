@@ -30,11 +30,16 @@ impl CheckIdLists {
 }
 
 impl RedisStore {
-    /// The shard of these records, or `None` if they are in several. Such a check does not get listed.
+    /// The shard of these records, or `None` if they are in several.
     pub fn only_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Option<StoreShard> {
-        let mut shards = keys.map(|key| StoreShard::of(key.caller, self.shards.len()));
+        let mut shards = keys.map(|key| self.shard_of_key(key));
         let first = shards.next().unwrap_or_default();
         shards.all(|shard| shard == first).then_some(first)
+    }
+
+    /// The shard of a record. An admitted check is listed in that of one of its records.
+    pub fn shard_of_key(&self, key: &Key) -> StoreShard {
+        StoreShard::of(key.caller, self.shards.len())
     }
 
     /// Brings a copy of a shard's lists up to date.

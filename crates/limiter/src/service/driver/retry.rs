@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions},
+    ids::Key,
     store::{CheckId, STORE_SHARDS, StoreCommand, StoreShard},
-    time::Micros,
+    time::{Micros, MonoTime},
 };
 use tidegate_store::{CheckIdLists, RedisStore, Store};
 use tidegate_system::clock;
@@ -26,6 +28,9 @@ const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// A check that is this far past its deadline has outlasted the default timeout of clients and gateways, or nearly.
 const STALL: Duration = Duration::from_millis(800);
 
+/// How long after its first attempt a retry may come.
+const MAX_RETRY_DELAY: Micros = Micros::from_secs(10);
+
 /// Clients repeat a delivery for ten minutes.
 pub(super) const DELIVERY_KEY_TTL: Micros = Micros::from_secs(15 * 60);
 
@@ -37,7 +42,20 @@ pub(super) fn is_unprotected(charging: Charging, command: &StoreCommand) -> bool
 
 /// The checks that Redis has charged, by shard.
 #[derive(Default)]
-pub(super) struct ChargedChecks([Mutex<ShardChecks>; STORE_SHARDS]);
+pub(super) struct ChargedChecks {
+    shards: [Mutex<ShardChecks>; STORE_SHARDS],
+    spanning: parking_lot::Mutex<SpanningChecks>,
+}
+
+/// Whether the checks that span shards are listed. Release 0.6 charges them without that.
+#[derive(Clone, Copy, Default)]
+enum SpanningChecks {
+    #[default]
+    Unknown,
+    Unlisted,
+    /// From this time on, no retry can have a first attempt that is unlisted.
+    ListedFrom(MonoTime),
+}
 
 #[derive(Default)]
 struct ShardChecks {
@@ -47,21 +65,56 @@ struct ShardChecks {
 }
 
 impl ChargedChecks {
-    /// Whether Redis has charged a check by now, or `None` if it cannot tell.
+    /// Whether Redis has charged a check of these records by now, or `None` if it cannot tell.
+    async fn was_charged(
+        &self,
+        redis: &RedisStore,
+        keys: impl Iterator<Item = &Key>,
+        id: CheckId,
+        now: MonoTime,
+    ) -> Option<bool> {
+        let mut shards: Vec<_> = keys.map(|key| redis.shard_of_key(key)).collect();
+        shards.sort_unstable_by_key(|shard| shard.index());
+        shards.dedup();
+        let found = join_all(shards.iter().map(|shard| self.contains(redis, *shard, id))).await;
+        if found.contains(&Some(true)) {
+            return Some(true);
+        }
+        let would_be_listed = shards.len() == 1
+            || matches!(*self.spanning.lock(), SpanningChecks::ListedFrom(from) if from <= now);
+        (would_be_listed && !found.contains(&None)).then_some(false)
+    }
+
+    /// Whether a shard lists a check by now, or `None` if it does not respond, or the check is still being committed.
     async fn contains(&self, redis: &RedisStore, shard: StoreShard, id: CheckId) -> Option<bool> {
         let asked = Instant::now();
-        let ShardChecks { lists, latest } = &mut *self.0[shard.index()].lock().await;
+        let ShardChecks { lists, latest } = &mut *self.shards[shard.index()].lock().await;
         if latest.is_none_or(|(began, _)| began < asked) {
             time::sleep_until(latest.map_or(asked, |(began, _)| began + READ_INTERVAL)).await;
             let began = Instant::now();
             let read = time::timeout(READ_TIMEOUT, redis.update_check_ids(shard, lists)).await;
             *latest = Some((began, matches!(read, Ok(Ok(())))));
         }
-        latest.filter(|(_, has_succeeded)| *has_succeeded).map(|_| lists.contains(id))
+        latest.filter(|(_, has_succeeded)| *has_succeeded)?;
+        let is_listed = lists.contains(id);
+        (is_listed || !lists.contains(id.prepared())).then_some(is_listed)
     }
 }
 
 impl Limiter {
+    /// Records whether a node of release 0.6 may be using the store.
+    pub(crate) fn set_has_siblings_of_0_6(&self, has_any: bool) {
+        let mut spanning = self.0.charged_checks.spanning.lock();
+        *spanning = match *spanning {
+            _ if has_any => SpanningChecks::Unlisted,
+            SpanningChecks::Unknown => SpanningChecks::ListedFrom(MonoTime(0)),
+            SpanningChecks::Unlisted => {
+                SpanningChecks::ListedFrom(self.0.clock.now() + MAX_RETRY_DELAY)
+            }
+            listed @ SpanningChecks::ListedFrom(_) => listed,
+        };
+    }
+
     /// Whether this node has stalled for so long during a check that its sender has probably retried it.
     pub(super) fn may_be_retried(&self, check: &IncomingCheck<'_>) -> bool {
         let CheckOptions { id, idempotency_key, charging, .. } = check.options;
@@ -86,11 +139,11 @@ impl Limiter {
         let Some(limits) = limits.ok().filter(is_at_risk) else { return Charging::All };
 
         let was_charged = match &*inner.store {
-            Store::Redis(redis) if let Some(shard) = redis.only_shard(limits.keys()) => {
+            Store::Redis(redis) => {
                 time::sleep(inner.deadline.min(MAX_SETTLING_TIME)).await;
-                inner.charged_checks.contains(redis, shard, id).await
+                inner.charged_checks.was_charged(redis, limits.keys(), id, inner.clock.now()).await
             }
-            Store::Redis(_) | Store::Memory(_) => None,
+            Store::Memory(_) => None,
         };
         match was_charged {
             Some(true) => Charging::Slots,
