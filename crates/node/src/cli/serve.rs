@@ -8,7 +8,10 @@ use tidegate_node::{
     server::{Options, WanLinks, check_durability, check_files},
     telemetry::{LogFormat, TraceSettings},
 };
-use tracing::subscriber::{self, NoSubscriber};
+use tracing::{
+    subscriber::{self, NoSubscriber},
+    warn,
+};
 
 use super::{
     commands::{run_node, start_log_queue, start_logs},
@@ -94,6 +97,15 @@ impl Serve {
                 "the configuration has [webhook]: run `tidegate webhook` with it, or remove that table"
             }));
         }
+        config.forgotten_customers().map_or(Ok(()), |refusal| Err(CliError::usage(refusal)))?;
+        if let Some(file) = &self.config
+            && let Err(error) = config.link_state_dir(file)
+        {
+            warn!(
+                "set `state_dir`, because its default cannot be linked to the directory in use: {error}"
+            );
+        }
+
         let options = Options {
             enable_faults: self.enable_faults,
             wan: self.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?,

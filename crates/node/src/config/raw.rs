@@ -23,7 +23,6 @@ const JWT_ALGORITHMS: [&str; 13] = [
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(title = "Settings of a Tidegate node")]
-#[schemars(extend("dependencies" = { "cluster": ["region"] }))]
 pub(super) struct ConfigFile {
     /// The node's region. Required with `[cluster]`, unless the node is on Redis and names no seeds or other regions.
     #[schemars(with = "Option<syntax::Name>", extend("default" = "local"))]

@@ -3,12 +3,17 @@
 use std::{
     env,
     ffi::OsString,
+    io,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 
 use rustix::fs::{Access, access};
+use tidegate_customers::cache;
 use tidegate_limiter::config::{LimiterConfig, StateDir, StoreBackend};
 use tidegate_system::files::directory_of;
+
+use super::{NodeConfig, SourceAddress};
 
 /// The state directory of a node whose configuration `file` sets none. `from_systemd` lists the unit's directories.
 pub(super) fn default_for(file: &Path, from_systemd: Option<OsString>) -> Option<PathBuf> {
@@ -31,6 +36,44 @@ pub(super) fn default_with(file: &Path, policies: Option<&Path>) -> Option<PathB
     let is_new =
         env::var_os("STATE_DIRECTORY").is_none() && own.as_ref().is_none_or(|it| !it.exists());
     earlier.filter(|directory| is_new && directory.is_dir()).or(own)
+}
+
+impl NodeConfig {
+    /// The state directory, if it is the one that `serve --policies` uses for this node's policy file.
+    fn state_of_policies(&self) -> Option<&Path> {
+        let SourceAddress::File(file) = &self.policies.as_ref()?.source else { return None };
+        self.limiter.state_dir.path().filter(|path| *path == file.with_extension("state"))
+    }
+
+    /// Links the default state directory of the configuration `file` to the one that it continues, if any. Otherwise
+    /// the usage would be left behind as soon as the policies move.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the link cannot be made.
+    pub fn link_state_dir(&self, file: &Path) -> io::Result<()> {
+        let own = file.with_extension("state");
+        let Some(continued) = self.state_of_policies().filter(|it| it.is_dir() && !own.exists())
+        else {
+            return Ok(());
+        };
+        let target = continued.strip_prefix(directory_of(file)).unwrap_or(continued);
+        symlink(target, own)
+    }
+
+    /// Explains that the node had a customer directory under `serve --policies`, if it has none now. No request would find
+    /// its customer, so none would be limited or billed.
+    pub fn forgotten_customers(&self) -> Option<String> {
+        let copy = self.state_of_policies().filter(|_| self.customers.is_none())?.join(cache::FILE);
+        copy.exists().then(|| {
+            format!(
+                "this node has had a customer directory, and would bill nobody without it: write customers.source = \
+                 \"file:customers.csv\" at the top of its configuration file, or add --customers to --policies. If you no \
+                 longer want one, delete {}",
+                copy.display()
+            )
+        })
+    }
 }
 
 /// Whether a file exists, or can be created.
@@ -68,7 +111,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::config::NodeConfig;
 
     #[test]
     fn prefers_systemd_to_the_folder_beside_the_file() {
@@ -105,8 +147,15 @@ mod tests {
         assert_eq!(configured("policies.source = 'file:limits.toml'"), earlier);
         assert_eq!(configured("policies = 'limits.toml'\nstate_dir = 'own'"), Some(path("own")));
 
-        fs::create_dir(path("node.state")).unwrap();
-        assert_eq!(configured("policies = 'limits.toml'"), Some(path("node.state")));
+        configured("policies = 'limits.toml'");
+        let config = NodeConfig::load(Some(&path("node.toml"))).unwrap();
+        assert_eq!(config.forgotten_customers(), None);
+        fs::write(path("limits.state/customers.copy"), "").unwrap();
+        assert!(config.forgotten_customers().unwrap().contains("customers.source"));
+
+        config.link_state_dir(&path("node.toml")).unwrap();
+        let renamed = configured("policies = 'plans.toml'").unwrap();
+        assert!(renamed.join("customers.copy").exists());
     }
 
     #[test]

@@ -52,6 +52,7 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     {
         errors.extend(missing_directory("store.snapshot", &snapshot.path));
     }
+    errors.extend(config.forgotten_customers());
     let has_copy =
         config.limiter.state_dir.path().is_some_and(|path| path.join(cache::FILE).is_file());
     if let Some(CustomerSource::File(path)) = config.customers.as_ref().map(|it| &it.source)
