@@ -87,8 +87,10 @@ impl Field {
             .chain([attribute.to_owned()]);
 
         let of_request: Option<fn(&str) -> Option<&str>> = match attribute {
-            "method" => Some(|request| request.split(' ').next()),
-            "route" => Some(|request| request.split(' ').nth(1)),
+            "method" => Some(|request| Some(request.split_once(' ')?.0)),
+            "route" => Some(|request| {
+                request.split(' ').nth(1).or(request.starts_with('/').then_some(request))
+            }),
             "host" => Some(host_of),
             _ => None,
         };

@@ -49,10 +49,12 @@ pub(crate) fn any(line: &str) -> Result<LogLine<'_>, LogError> {
     // A client's user agent can imitate another format, but only later in the line. So each of these looks at the start.
     let read = json(line)
         .or_else(|| load_balancer(line))
-        .or_else(|| common(line).filter(|_| has_common_start(line)))
+        .or_else(|| common_before_quotes(line))
         .or_else(|| envoy(line))
         .or_else(|| recipe(line))
-        .or_else(|| haproxy(line));
+        .or_else(|| haproxy(line))
+        // Apache quotes an empty user name.
+        .or_else(|| common(line));
     read.ok_or(LogError::UnknownFormat)
 }
 
@@ -70,7 +72,7 @@ pub(crate) fn json(line: &str) -> Option<LogLine<'_>> {
     }
 
     // Caddy's console format has the time before the object, in UTC.
-    let time = prefix.split_once('\t').map(|(time, _)| time);
+    let time = prefix.split_once('\t').map(|(head, _)| last_words(head, 2));
     if let Some(time) = time.and_then(|it| DateTime::strptime("%Y/%m/%d %H:%M:%S%.f", it).ok()) {
         object.insert("ts".into(), Offset::UTC.to_timestamp(time).ok()?.to_string().into());
     }
@@ -79,12 +81,17 @@ pub(crate) fn json(line: &str) -> Option<LogLine<'_>> {
 
 /// The common or the combined format.
 pub(crate) fn common(line: &str) -> Option<LogLine<'_>> {
-    let line = prefix::strip(line)?;
-    COMBINED.split(line).or_else(|_| COMMON.split(line)).ok()
+    split_common(prefix::strip(line)?)
 }
 
-fn has_common_start(line: &str) -> bool {
-    line.split_once('"').is_some_and(|(head, _)| prefix::strip(head).is_some())
+/// Like [`common`], if the address and the time come before any quote.
+fn common_before_quotes(line: &str) -> Option<LogLine<'_>> {
+    let (head, _) = line.split_once('"')?;
+    split_common(&line[head.len() - prefix::strip(head)?.len()..])
+}
+
+fn split_common(line: &str) -> Option<LogLine<'_>> {
+    COMBINED.split(line).or_else(|_| COMMON.split(line)).ok()
 }
 
 fn load_balancer(line: &str) -> Option<LogLine<'_>> {
@@ -106,8 +113,7 @@ fn recipe(line: &str) -> Option<LogLine<'_>> {
 
     // HAProxy's time has a space before its offset.
     let words = if head.rsplit(' ').next()?.starts_with(['+', '-']) { 2 } else { 1 };
-    let start = head.rmatch_indices(' ').nth(words - 1).map_or(0, |(at, _)| at + 1);
-    let time = Some(&head[start..]).filter(|time| time.contains(':'))?;
+    let time = Some(last_words(head, words)).filter(|time| time.contains(':'))?;
     unix_micros(time).ok()?;
 
     let status = tail.split(' ').next()?;
@@ -127,4 +133,8 @@ fn haproxy(line: &str) -> Option<LogLine<'_>> {
     let names = ["time", "remote_addr", "request", "status"];
     let values = [time, address, request.split('"').next()?, status];
     Some(LogLine::of_columns(names.into_iter().zip(values).collect()))
+}
+
+fn last_words(text: &str, count: usize) -> &str {
+    text.rmatch_indices(' ').nth(count - 1).map_or(text, |(at, _)| &text[at + 1..])
 }

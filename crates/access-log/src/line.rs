@@ -51,9 +51,10 @@ impl<'a> LogLine<'a> {
     /// item, and `null` reads as `-`.
     pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
         match &self.0 {
-            Columns::Text(columns) => {
-                columns.iter().find(|(own, _)| *own == name).map(|(_, value)| Cow::from(*value))
-            }
+            Columns::Text(columns) => columns
+                .iter()
+                .find(|(own, _)| own.eq_ignore_ascii_case(name))
+                .map(|(_, value)| Cow::from(*value)),
             Columns::Json(object) => text_of(field(object, name)?),
         }
     }

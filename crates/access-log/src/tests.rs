@@ -72,6 +72,7 @@ fn finds_the_client_behind_any_prefix() {
 fn parses_custom_formats() {
     let format = "${msec}s $time_local|$http_x_key";
     assert_eq!(read(format, "1806228000.5s x|k 1", "http_x_key").unwrap().0, TIME + 500_000);
+    assert_eq!(read("%START_TIME% %REQ(:path)%", "1806228000 /a", "REQ(:PATH)").unwrap().1, "/a");
     let line = r#"{"time": 1806228000123, "user": {"id": 7}, "key": null}"#;
     assert_eq!(read("json", line, "user.id"), Ok((TIME + 123_000, "7".into())));
     assert_eq!(read("json", line, "key").unwrap().1, "-");
@@ -132,7 +133,7 @@ fn recognizes_each_known_format_alone_and_in_one_log() {
 
 #[test]
 fn recognizes_a_gateway_behind_a_collectors_prefix() {
-    let is_collected = |name: &str| !name.starts_with("AWS") && !name.contains("console");
+    let is_collected = |name: &str| !name.starts_with("AWS");
     for [name, log, expected] in samples().filter(|[name, ..]| is_collected(name)) {
         for prefix in [
             "2027-03-29T11:00:00.123456789Z stdout F ",

@@ -16,9 +16,9 @@ const COARSE: Micros = Micros::from_secs(10);
 /// The attributes that a replay knows.
 pub(super) struct Coverage<'a> {
     log: &'a RequestLog<'a>,
-    /// The directory, if the log has what finds its rows.
     directory: Option<Arc<DirectoryOutline>>,
-    has_directory: bool,
+    /// Whether the log has what finds the directory's rows.
+    has_keys: bool,
     without: &'a [String],
 }
 
@@ -28,10 +28,9 @@ impl<'a> Coverage<'a> {
         customers: &Customers,
         without: &'a [String],
     ) -> Self {
-        let outline = customers.0.as_ref().and_then(|directory| directory.outline());
-        let has_directory = outline.is_some();
-        let directory = outline.filter(|it| log.count(&it.by) + log.count(CUSTOMER) > 0);
-        Self { log, directory, has_directory, without }
+        let directory = customers.0.as_ref().and_then(|directory| directory.outline());
+        let has_keys = customers.by().is_some_and(|by| log.count(by) + log.count(CUSTOMER) > 0);
+        Self { log, directory, has_keys, without }
     }
 
     /// Returns the policies that can be tested, and the name of each other one with what it lacks.
@@ -67,20 +66,27 @@ impl<'a> Coverage<'a> {
         needed.retain(|name| !policy.has_path_parameter(name));
         needed.extend(policy.conditions().map(|condition| &*condition.attribute));
         needed.extend((!policy.tiers.is_empty()).then_some("tier"));
-        needed.into_iter().filter(|name| !self.knows(name)).map(String::from).collect()
+
+        // The directory has those attributes, so the log only lacks the key that finds them.
+        let source =
+            |name| self.directory.as_deref().filter(|it| it.adds(name)).map_or(name, |it| &*it.by);
+        let missing: BTreeSet<_> =
+            needed.into_iter().filter(|name| !self.knows(name)).map(source).collect();
+        missing.into_iter().filter(|name| !self.knows(name)).map(String::from).collect()
     }
 
     fn knows(&self, name: &str) -> bool {
         self.log.count(name) > 0
-            || self.directory.as_ref().is_some_and(|directory| directory.adds(name))
+            || self.has_keys
+                && self.directory.as_ref().is_some_and(|directory| directory.adds(name))
             || self.without.iter().any(|own| own == name)
     }
 
     /// Says what the log cannot show about the policies that it tests.
     pub(super) fn warnings(&self, tested: &PolicySet) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.has_directory && self.directory.is_none() {
-            warnings.push("--customers has no effect, because the log has no keys: name their column with --field".into());
+        if self.directory.is_some() && !self.has_keys {
+            warnings.push("--customers has no effect, because the log has no keys: name their column with --format or --field".into());
         }
         let has_status = self.log.requests().iter().any(|request| request.status.is_some());
         for policy in &tested.policies {

@@ -76,6 +76,12 @@ fn read_settings(path: &Path) -> Result<(PathBuf, KeySettings), ReplayError> {
     let file = customers.source.strip_prefix("file:").ok_or_else(|| {
         invalid(path, "a replay reads no database: save the query's rows as CSV, and set source = \"file:PATH\"")
     })?;
+    if file.contains("${") {
+        return Err(invalid(
+            path,
+            "a replay expands no variables: write out the path in `customers.source`",
+        ));
+    }
     let settings = KeySettings {
         by: customers.by.unwrap_or(KeySettings::default().by),
         is_hashed: customers.hash.is_some(),

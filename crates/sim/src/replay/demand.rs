@@ -47,4 +47,12 @@ impl Demand {
         };
         self.peak = self.peak.max(usage);
     }
+
+    /// Takes back the latest request. It still counts in the peak, because it needed room until its refund.
+    pub(super) fn refund(&mut self, cost: u64) {
+        if let Some((_, units)) = self.recent.back_mut() {
+            *units -= cost;
+            self.total -= cost;
+        }
+    }
 }

@@ -1,9 +1,14 @@
 //! Holds the requests of access logs, with the attributes that a gateway would send.
 
-use std::{borrow::Cow, mem, path::Path, rc::Rc};
+use std::{
+    borrow::Cow,
+    mem,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
 
 use hashbrown::HashMap;
-use tidegate_access_log::{Field, LogLine, LogLines, spread_over_seconds};
+use tidegate_access_log::{Field, LogLine, LogLines, has_whole_seconds, spread_over_seconds};
 use tidegate_core::policy::{
     PolicySet, normal_host, parse_address,
     path::{normalized, path_of},
@@ -24,6 +29,8 @@ pub(super) struct Request {
     pub(super) at: u64,
     /// The status of the service's response, if it is known.
     pub(super) status: Option<u16>,
+    /// Whether its log has only whole seconds.
+    is_coarse: bool,
     /// Its position in each [`Attribute::values`].
     index: u32,
 }
@@ -36,6 +43,8 @@ struct Attribute {
     is_needed: bool,
     /// How many requests have it.
     count: usize,
+    /// The logs in which no request has it.
+    lacked_by: Vec<PathBuf>,
 }
 
 pub(super) struct RequestLog<'a> {
@@ -67,6 +76,7 @@ impl<'a> RequestLog<'a> {
             values: Vec::new(),
             is_needed: needed.contains(name),
             count: 0,
+            lacked_by: Vec::new(),
         };
         Self {
             options,
@@ -87,12 +97,24 @@ impl<'a> RequestLog<'a> {
     ) -> Result<Option<String>, ReplayError> {
         let mut lines =
             LogLines::new(tidegate_access_log::open(path)?, self.options.format.clone());
+        let earlier = self.requests.len();
+        let counts: Vec<_> = self.attributes.iter().map(|it| it.count).collect();
         while lines.next_with(|line| self.add(line))?.is_some() {
             match self.requests.len() {
                 count if count > MAX_REQUESTS => return Err(ReplayError::TooManyRequests),
                 count if count % PROGRESS_STEP == 0 => progress(ReplayProgress::Read(count)),
                 _ => {}
             }
+        }
+
+        // Logs from before and after a change of format may be replayed together.
+        let own = &mut self.requests[earlier..];
+        let is_coarse = has_whole_seconds(own.iter().map(|request| request.at));
+        own.iter_mut().for_each(|request| request.is_coarse = is_coarse);
+        for (attribute, before) in self.attributes.iter_mut().zip(counts) {
+            attribute
+                .lacked_by
+                .extend((attribute.count == before && !own.is_empty()).then(|| path.into()));
         }
         Ok(lines.warning()?)
     }
@@ -103,7 +125,9 @@ impl<'a> RequestLog<'a> {
         // A gateway rejects such things as a TLS handshake on a plain port without a check.
         let is_malformed = line.get("request").is_some_and(|request| {
             let (method, uri) = request.split_once(' ').unwrap_or_default();
-            uri.is_empty() || !method.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'-')
+            let is_method = method.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'-');
+            // Some JSON logs have only the path there.
+            !request.starts_with('/') && (uri.is_empty() || !is_method)
         });
         if is_malformed || values.iter().all(Option::is_none) {
             return Err(ReplayError::NotARequest);
@@ -130,7 +154,12 @@ impl<'a> RequestLog<'a> {
         // A 429 comes from the limiter of that time. It does not show what the service would have responded.
         let status =
             self.status.read(line).and_then(|text| text.parse().ok()).filter(|it| *it != 429);
-        self.requests.push(Request { at, status, index: self.requests.len() as u32 });
+        self.requests.push(Request {
+            at,
+            status,
+            is_coarse: false,
+            index: self.requests.len() as u32,
+        });
         Ok(())
     }
 
@@ -152,16 +181,32 @@ impl<'a> RequestLog<'a> {
         Ok((first.at, last.at))
     }
 
-    /// Spaces each sender's requests evenly within their second.
-    pub(super) fn spread(&mut self, sender: impl Fn(&Self, &Request) -> u64) {
+    /// Spaces each sender's requests evenly within their second, if their log has only whole ones. Returns whether any has.
+    pub(super) fn spread(&mut self, sender: impl Fn(&Self, &Request) -> u64) -> bool {
         let mut requests = mem::take(&mut self.requests);
+        requests.sort_by_key(|request| !request.is_coarse);
+        let coarse = requests.partition_point(|request| request.is_coarse);
         spread_over_seconds(
-            &mut requests,
+            &mut requests[..coarse],
             |request| &mut request.at,
             |request| sender(self, request),
         );
         requests.sort_by_key(|request| request.at);
         self.requests = requests;
+        coarse > 0
+    }
+
+    /// Warns of each needed attribute that only some of the logs have.
+    pub(super) fn gaps(&self) -> impl Iterator<Item = String> {
+        self.attributes.iter().filter(|it| it.is_needed && it.count > 0).filter_map(|it| {
+            let (first, others) = it.lacked_by.split_first()?;
+            let others = if others.is_empty() { String::new() } else { format!(" and {} more logs", others.len()) };
+            Some(format!(
+                "no request in {}{others} has `{}`, so they count as sent without it: leave out logs that do not record it",
+                first.display(),
+                it.name
+            ))
+        })
     }
 
     pub(super) fn requests(&self) -> &[Request] {

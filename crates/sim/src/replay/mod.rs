@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidegate_access_log::{LogError, LogFormat, has_whole_seconds};
+use tidegate_access_log::{LogError, LogFormat};
 use tidegate_core::{
     policy::{Attributes, PolicySet},
     store::TableFull,
@@ -113,9 +113,8 @@ pub fn replay(
     let coverage = Coverage::new(&log, &customers, &options.without);
     let (tested, untested) = coverage.split(&policies);
     warnings.extend(coverage.warnings(&tested));
-    if has_whole_seconds(log.requests().iter().map(|request| request.at)) {
-        warnings.extend(spread(&mut log, &tested, &customers));
-    }
+    warnings.extend(log.gaps());
+    warnings.extend(spread(&mut log, &tested, &customers));
 
     let mut node = LoneNode::new(span.0);
     let mut tally = Tally::new(&tested, CallerNames::new(customers.by(), &options.fields));
@@ -167,13 +166,13 @@ fn spread(log: &mut RequestLog<'_>, policies: &PolicySet, customers: &Customers)
     }
 
     // By caller, or one caller's burst would squeeze together the requests of all others.
-    log.spread(|log, request| {
+    let has_spread = log.spread(|log, request| {
         with_attributes(log, request, customers, |attributes| {
-            let policy = fine.iter().find(|policy| policy.applies_to(attributes));
-            policy.map_or(0, |policy| policy.caller(&SECRET, attributes).0[0])
+            let applying = fine.iter().filter(|policy| policy.applies_to(attributes));
+            applying.fold(0, |hash, policy| hash ^ policy.caller(&SECRET, attributes).0[0])
         })
     });
-    Some(format!(
+    has_spread.then(|| format!(
         "the log has whole seconds, so each caller's requests are spread evenly within their second. Real bursts may \
          cause more denials under {}: log milliseconds to test those",
         names.join(", ")

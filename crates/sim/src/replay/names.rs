@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use sha2::{Digest as _, Sha256};
 use tidegate_core::policy::{
     API_KEY, Attributes, CUSTOMER, IPV6_PREFIX, KeyPrefix, Policy, attribute, counted_address,
-    split_credential,
+    parse_address, split_credential,
 };
 
 /// The attributes that are no credentials, whichever column has them.
@@ -36,6 +36,10 @@ impl CallerNames {
             {
                 format!("ip={network}")
             }
+            // A wrong `--field` may have put a key there.
+            "ip" if parse_address(value).is_none() && self.mapped.iter().any(|own| own == name) => {
+                format!("ip={}", fingerprint(value))
+            }
             _ if self.is_secret(policy, name) => format!("{name}={}", fingerprint(value)),
             _ => format!("{name}={value}"),
         };
@@ -54,9 +58,8 @@ impl CallerNames {
     fn is_secret(&self, policy: &Policy, name: &str) -> bool {
         let is_in = |names: &[String]| names.iter().any(|own| own == name);
         let is_label = policy.labels.iter().any(|label| **label == *name);
-        let is_usual = matches!(name, "user" | "tenant") && !is_in(&self.mapped);
-        !PUBLIC.contains(&name)
-            && (is_in(&self.keys) || !(is_label || is_usual || policy.has_path_parameter(name)))
+        let is_shown = is_label || matches!(name, "user" | "tenant");
+        !PUBLIC.contains(&name) && (is_in(&self.keys) || is_in(&self.mapped) || !is_shown)
     }
 }
 

@@ -37,7 +37,9 @@ impl LoneNode {
     pub(super) fn new(start: u64) -> Self {
         let id = NodeId::new("replay", "replay").expect("the names are valid");
         let region = RegionNumber::of(&id.region);
-        let settings = EngineSettings::new(Incarnation { id, boot: Boot(1) });
+        let mut settings = EngineSettings::new(Incarnation { id, boot: Boot(1) });
+        // The store never fails, so nothing would read the cache.
+        settings.max_cached = 0;
         let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
         let engine = Engine::new(settings, MonoTime(0), ClusterTime(start), random);
         let store = RecordTable::new(MAX_RECORDS, StoreEpoch(1));

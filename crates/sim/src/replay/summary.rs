@@ -59,8 +59,10 @@ pub struct LimitUsage {
     pub limit: String,
     /// `None` for callers without one of the policy's tiers.
     pub tier: Option<String>,
-    /// The tier's quota, or `None` if it is unlimited. Overrides and the directory can give a caller another.
+    /// The tier's quota, or `None` if it is unlimited.
     pub quota: Option<u64>,
+    /// Whether these callers have other quotas than their tier's, from overrides or the directory.
+    pub has_own_quota: bool,
     /// The number of callers.
     pub callers: usize,
     /// The median of their peaks.
@@ -71,6 +73,8 @@ pub struct LimitUsage {
     pub max: u64,
     /// The callers that this limit denies at least once, each under its own quota.
     pub denied_callers: usize,
+    /// The callers that it admits beyond their quota, to be billed for overage.
+    pub overage_callers: usize,
     /// Whether the log is shorter than the window, so that the figures are lower bounds.
     pub is_partial: bool,
 }
@@ -161,11 +165,19 @@ impl ReplaySummary {
             let names = [
                 format!("{}/{}{}", row.policy, row.limit, if row.is_partial { " *" } else { "" }),
                 row.tier.clone().unwrap_or_else(|| "-".into()),
-                row.quota.map_or_else(|| "unlimited".into(), |quota| quota.to_string()),
+                match row.quota {
+                    _ if row.has_own_quota => "their own".into(),
+                    Some(quota) => quota.to_string(),
+                    None => "unlimited".into(),
+                },
             ];
             let counts =
-                [row.callers as u64, row.median, row.p99, row.max, row.denied_callers as u64];
-            names.into_iter().chain(counts.map(|it| it.to_string())).collect()
+                [row.callers as u64, row.median, row.p99, row.max].map(|it| it.to_string());
+            let denied = match row.overage_callers {
+                0 => row.denied_callers.to_string(),
+                count => format!("{} ({count} in overage)", row.denied_callers),
+            };
+            names.into_iter().chain(counts).chain([denied]).collect()
         });
         table(
             f,
@@ -197,8 +209,8 @@ impl ReplaySummary {
         if let Some(name) = self.missing.values().flatten().next() {
             writeln!(
                 f,
-                "Name a column with `--field {name}=COLUMN`, add `--customers FILE` if the directory has it, or\n\
-                 add `--without {name}` if your requests have none."
+                "If the log has it, name its column with --format or `--field {name}=COLUMN`. If a customer directory\n\
+                 has it, add --customers. If your requests have none, add `--without {name}`."
             )?;
         }
         Ok(())

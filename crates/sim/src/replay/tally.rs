@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use hashbrown::HashMap;
 use jiff::Timestamp;
 use tidegate_core::{
-    check::{Decision, PlanError, Reason},
+    check::{Decision, LimitVerdict, PlanError, Reason},
     ids::Caller,
     policy::{Adjustment, Attributes, MatchBudget, Policy, PolicySet},
 };
@@ -39,10 +39,20 @@ struct CallerTally<'a> {
 /// A caller's requests under one limit, while it was in one tier.
 #[derive(Default)]
 struct LimitTally<'a> {
-    /// The limit's index, and the tier.
-    group: (usize, Option<&'a str>),
+    group: Group<'a>,
     demand: Demand,
     is_denied: bool,
+    has_overage: bool,
+}
+
+/// The callers in one row of the summary.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Group<'a> {
+    /// The limit's index.
+    index: usize,
+    tier: Option<&'a str>,
+    /// Whether an override or the directory gives them another quota than the tier's.
+    has_own_quota: bool,
 }
 
 impl<'a> Tally<'a> {
@@ -146,28 +156,37 @@ impl<'a> CallerTally<'a> {
         decision: &Decision,
     ) -> bool {
         let verdicts = decision.limits.iter().chain(&decision.hidden);
-        let mut denials = verdicts.filter(|it| !it.allowed && it.policy.name == policy.name);
+        let mut verdicts = verdicts.filter(|verdict| verdict.policy.name == policy.name);
         let tier = policy.applied_tier(attributes).map(|tier| &*tier.name);
         let cost = policy.cost_factor(attributes, &mut MatchBudget::unlimited());
 
         for (index, limit) in policy.limits.iter().enumerate().filter(|(_, it)| is_countable(it)) {
-            let group = (index, tier);
+            let of_limit =
+                |it: &&LimitVerdict| it.limit().name == limit.name && !it.policy.is_ban();
+            let verdict = verdicts.clone().find(of_limit);
+            let quota =
+                verdict.map(LimitVerdict::limit).filter(|it| !it.is_unlimited()).map(|it| it.quota);
+            let group =
+                Group { index, tier, has_own_quota: quota != quota_of(policy, index, tier) };
             let at = self.limits.iter().position(|it| it.group == group).unwrap_or_else(|| {
                 self.limits.reserve_exact(1);
                 self.limits.push(LimitTally { group, ..LimitTally::default() });
                 self.limits.len() - 1
             });
             let own = &mut self.limits[at];
-            own.is_denied |= denials.clone().any(|verdict| verdict.limit().name == limit.name);
+            own.is_denied |= verdict.is_some_and(|it| !it.allowed);
+            own.has_overage |=
+                verdict.is_some_and(|it| it.limit().allows_overage() && it.used > it.limit().quota);
 
+            let window = limit.window.at_anchor(policy.anchor_of(limit, attributes));
+            own.demand.add(limit.algorithm, window, request.at, cost.into());
             let is_free = |status| limit.free_statuses.iter().any(|free| free.matches(status));
-            if !request.status.is_some_and(is_free) {
-                let window = limit.window.at_anchor(policy.anchor_of(limit, attributes));
-                own.demand.add(limit.algorithm, window, request.at, cost.into());
+            if request.status.is_some_and(is_free) {
+                own.demand.refund(cost.into());
             }
         }
 
-        let is_denied = denials.next().is_some();
+        let is_denied = verdicts.any(|verdict| !verdict.allowed);
         self.requests += 1;
         self.denied += u64::from(is_denied);
         is_denied
@@ -180,14 +199,13 @@ fn usage<'a>(
     callers: impl Iterator<Item = &'a CallerTally<'a>>,
     span: u64,
 ) -> impl Iterator<Item = LimitUsage> {
-    let mut groups: BTreeMap<_, (Vec<u64>, usize)> = BTreeMap::new();
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for tally in callers.flat_map(|caller| &caller.limits) {
-        let (peaks, denied) = groups.entry(tally.group).or_default();
-        peaks.push(tally.demand.peak);
-        *denied += usize::from(tally.is_denied);
+        groups.entry(tally.group).or_default().push(tally);
     }
 
-    groups.into_iter().map(move |((index, tier), (mut peaks, denied_callers))| {
+    groups.into_iter().map(move |(Group { index, tier, has_own_quota }, callers)| {
+        let mut peaks: Vec<_> = callers.iter().map(|it| it.demand.peak).collect();
         peaks.sort_unstable();
         let percentile = |rank: usize| peaks[(peaks.len() * rank).div_ceil(100) - 1];
         let limit = &policy.limits[index];
@@ -196,11 +214,13 @@ fn usage<'a>(
             limit: limit.name.to_string(),
             tier: tier.map(String::from),
             quota: quota_of(policy, index, tier),
+            has_own_quota,
             callers: peaks.len(),
             median: percentile(50),
             p99: percentile(99),
             max: percentile(100),
-            denied_callers,
+            denied_callers: callers.iter().filter(|it| it.is_denied).count(),
+            overage_callers: callers.iter().filter(|it| it.has_overage).count(),
             is_partial: span < limit.window.nominal_length().0,
         }
     })

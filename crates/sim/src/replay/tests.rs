@@ -156,11 +156,16 @@ fn a_policy_is_untested_if_any_of_its_decisions_needs_what_the_log_lacks() {
 fn whole_seconds_cause_no_denials_beside_another_callers_burst() {
     let steady = (0..100).map(|n| ((n / 5) as f64, "steady", 200));
     let burst = (0..500).map(|_| (3.0, "burst", 200));
-    let policy = by_key("quota = 10, burst = 1, window = '1s', algorithm = 'token-bucket'");
+    let shared = "[[policy]]\nname = 'all'\nkey = []\n\
+        limit = [{ name = 'l', quota = 100_000, window = '1s', algorithm = 'token-bucket' }]\n";
+    let policy = format!(
+        "{shared}{}",
+        by_key("quota = 10, burst = 1, window = '1s', algorithm = 'token-bucket'")
+    );
     let summary =
         replay_text(&policy, &json_log(steady.chain(burst)), "", ReplayOptions::default()).unwrap();
 
-    assert_eq!((summary.denied, summary.policies[0].denied_callers), (490, 1), "{summary}");
+    assert_eq!((summary.denied, summary.policies[1].denied_callers), (490, 1), "{summary}");
     assert!(summary.warnings[0].contains("spread evenly") && summary.warnings[0].contains("api/l"));
 }
 
@@ -241,6 +246,7 @@ fn keys_find_their_customers_plans_and_are_never_shown() {
     ];
     let log = json_log(sent.into_iter().flat_map(|(key, count)| vec![(1.0, key, 200); count]));
     let summary = replay_text(PLANS, &log, CUSTOMERS, ReplayOptions::default()).unwrap();
+    assert_eq!(summary.usage.iter().position(|row| row.has_own_quota), Some(2));
 
     let rows = summary.usage.iter().filter(|row| row.policy == "plan" && row.is_partial);
     let rows: Vec<_> = rows
@@ -248,7 +254,12 @@ fn keys_find_their_customers_plans_and_are_never_shown() {
         .collect();
     assert_eq!(
         rows,
-        [(None, Some(2), 1, 3, 1), (Some("pro"), Some(4), 2, 6, 1), (Some("staff"), None, 1, 7, 0)]
+        [
+            (None, Some(2), 1, 3, 1),
+            (Some("pro"), Some(4), 1, 6, 1),
+            (Some("pro"), Some(4), 1, 5, 0),
+            (Some("staff"), None, 1, 7, 0)
+        ]
     );
     assert_eq!((summary.denied, summary.unknown_keys), (2 + 1 + 2 + 2, 2));
 
@@ -262,6 +273,10 @@ fn free_statuses_are_refunded() {
     let log = json_log([500, 502, 503, 200, 404, 200].map(|status| (1.0, "secret-4", status)));
     let summary = replay_text(PLANS, &log, CUSTOMERS, ReplayOptions::default()).unwrap();
     assert_eq!((summary.policies[0].denied, summary.usage[0].max), (1, 3), "{summary}");
+
+    let log = json_log([200, 200, 500].map(|status| (1.0, "secret-4", status)));
+    let summary = replay_text(PLANS, &log, CUSTOMERS, ReplayOptions::default()).unwrap();
+    assert_eq!((summary.denied, summary.usage[0].max), (1, 3), "a free request needs room too");
 }
 
 #[test]
@@ -282,4 +297,53 @@ fn fields_map_columns_to_attributes_and_must_exist() {
     assert_eq!((summary.denied, &*summary.callers[0].caller), (2, "session=sha256:2bb80d53"));
     let error = run("auth.key").unwrap_err().to_string();
     assert!(error.contains("`session`") && error.contains("auth"), "{error}");
+}
+
+#[test]
+fn each_log_has_its_own_clock_and_its_own_attributes() {
+    let home = tempfile::tempdir().unwrap();
+    let logs = [
+        ("seconds.log", json_log((0..20).map(|n| (f64::from(n / 5), "steady", 200)))),
+        ("millis.log", json_log([(9.5, "other", 200)])),
+        ("keyless.log", json_log([(9.7, "-", 200)])),
+    ];
+    let paths = logs.map(|(name, text)| {
+        fs::write(home.path().join(name), text).unwrap();
+        home.path().join(name)
+    });
+    let policies = PolicySet::parse(&by_key(
+        "quota = 10, burst = 1, window = '1s', algorithm = 'token-bucket'",
+    ))
+    .unwrap();
+    let summary = replay(&policies, &paths, &ReplayOptions::default(), |_| ()).unwrap();
+
+    assert_eq!((summary.requests, summary.denied), (22, 0));
+    assert!(summary.warnings[0].contains("keyless.log has `api_key`"), "{:?}", summary.warnings);
+}
+
+#[test]
+fn with_a_directory_a_log_without_keys_lacks_only_those() {
+    let summary =
+        replay_text(PLANS, &json_log([(1.0, "-", 200)]), CUSTOMERS, ReplayOptions::default())
+            .unwrap();
+    assert_eq!(summary.missing["plan"], ["api_key"]);
+}
+
+#[test]
+fn no_credential_is_shown_from_a_path_or_a_mapped_column() {
+    let log =
+        "{\"ts\": 1806228000, \"path\": \"/hooks/secret\", \"h\": \"Bearer secret\"}\n".repeat(2);
+    for (settings, field) in [
+        ("match.route = '/hooks/{token}'\nkey = ['token']", "other"),
+        ("key = ['authorization']\nlabels = ['authorization']", "authorization"),
+        ("key = ['ip']", "ip"),
+    ] {
+        let policy = format!(
+            "[[policy]]\nname = 'p'\n{settings}\nlimit = [{{ name = 'l', quota = 1, window = '1h' }}]"
+        );
+        let options =
+            ReplayOptions { fields: vec![(field.into(), "h".into())], ..ReplayOptions::default() };
+        let summary = replay_text(&policy, &log, "", options).unwrap();
+        assert!(summary.callers[0].caller.ends_with("=sha256:2bb80d53"), "{summary}");
+    }
 }
