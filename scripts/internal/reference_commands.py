@@ -18,7 +18,7 @@ class Command:
 
 
 def render(markdown: str) -> list[str]:
-    """Returns an index of the commands, and the options that most of them share. `--help` explains the others."""
+    """Returns the commands with their own options, and then the options that most of them share."""
     sections = markdown.replace("###### ", "").split("\n## ")[1:]
     commands = [parse_command(section) for section in sections if "**Subcommands:**" not in section]
 
@@ -32,14 +32,13 @@ def render(markdown: str) -> list[str]:
 
 
 def describe(command: Command, groups: list[list[str]]) -> str:
-    """Returns a list item with a command's arguments, its summary and the names of its own options."""
+    """Returns a list item with a command's arguments and its summary, and below it an item for each of its own options."""
     shared = [item for group in groups if set(group) <= set(command.items) for item in group]
-    names = [flag_of(item) for item in command.items if item not in shared]
-    arguments = [name for name in names if not name.startswith("-")]
-    options = [f"`{name}`" for name in names if name.startswith("-")]
+    own = [item for item in command.items if item not in shared]
+    arguments = [flag_of(item) for item in own if not flag_of(item).startswith("-")]
 
     line = f"- **`{' '.join([command.name, *arguments])}`**: {sentence(command.summary)}"
-    return f"{line} Options: {', '.join(options)}." if options else line
+    return "\n  ".join([line, *own])
 
 
 def parse_command(section: str) -> Command:
@@ -54,7 +53,10 @@ def parse_command(section: str) -> Command:
 def parse_item(item: str) -> str:
     """Returns an argument or an option as a list item."""
     title, text = " ".join(item.split()).split(" — ", 1)
+    text, _, values = text.partition(" Possible values: ")
     text, _, default = text.partition(" Default value: ")
+    if values:
+        text = f"{sentence(text)} Values: {', '.join(re.findall(r'`[^`]+`(?=[:,]|$)', values))}"
 
     lead = f"- {title} (default {default}): " if default else f"- {title}: "
     return lead + sentence(text)

@@ -245,8 +245,8 @@ pub(super) struct LimitTable {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table under [policy.tier.NAME]")]
 pub(super) struct TierTable {
-    /// The tier's quotas by limit name, such as `{ hourly = 50_000 }`. `"unlimited"` disables a limit, and 0 denies
-    /// every request.
+    /// The tier's quotas by limit name, such as `{ hourly = 50_000 }`. `"unlimited"` denies nothing, but still
+    /// counts usage if the policy has `labels`. 0 denies every request.
     #[schemars(with = "schema::Quotas", default)]
     pub(super) quota: Option<Map<Value>>,
     /// The limits that the tier's callers may exceed, such as `["monthly"]`. Their usage counts, notifies and is exported
@@ -267,8 +267,8 @@ pub(super) struct OverrideTable {
     /// bucket cannot match on `route` or `method`.
     #[schemars(with = "schema::Conditions")]
     pub(super) r#match: Map<Matcher>,
-    /// Per-caller quotas by limit name, such as `{ hourly = 10_000 }`. `"unlimited"` disables a limit, and 0 denies
-    /// every request.
+    /// Per-caller quotas by limit name, such as `{ hourly = 10_000 }`. `"unlimited"` denies nothing, but still
+    /// counts usage if the policy has `labels`. 0 denies every request.
     #[schemars(with = "schema::Quotas", default)]
     pub(super) quota: Option<Map<Value>>,
     /// The bursts of buckets by limit name, such as `{ rate = 500 }`. The rate is that in `quota`, or else the limit's

@@ -64,7 +64,7 @@ pub struct Override {
     pub value: Option<String>,
     /// A keyed hash of the value, in 32 hex digits.
     pub hash: String,
-    /// Identifies the secret that keyed the hash.
+    /// Identifies the hash key.
     pub secret_id: u32,
     /// The policy's ID, or null for a block of every check.
     pub policy: Option<String>,

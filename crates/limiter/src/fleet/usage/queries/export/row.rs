@@ -88,7 +88,7 @@ pub struct ExportRow {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u64>))]
     pub reserved: BTreeMap<Arc<str>, u64>,
-    /// Identifies the secret and policy that `id` was hashed with, so that an import can verify them.
+    /// Identifies the hash key and policy that `id` was hashed with, so that an import can verify them.
     pub fingerprint: String,
     /// The count that `used` was read from, as `discard` names it. It changes whenever a policy change restarts the
     /// count, so a lower `used` with another `count_id` is no refund.
