@@ -57,10 +57,12 @@ impl Measure {
     /// The figure that stands for several limits: the highest, or else that of the limit which says most.
     pub(crate) fn figure(self, limits: &[&LimitReport]) -> Option<Figure> {
         // A regional limit's 0% says nothing about what replication and its faults cost a global one beside it.
+        // Of equals, one with a unit is the one that the page scales its traffic to.
         let rank = |limit: &LimitReport| {
             let value = self.tested(limit);
             let is_global = limit.consistency.is_some() && limit.charged > 0;
-            (value.unwrap_or(0.0), is_global, value.is_some(), limit.reached_quota)
+            let has_unit = limit.unit.is_some();
+            (value.unwrap_or(0.0), is_global, value.is_some(), limit.reached_quota, has_unit)
         };
         let limit =
             limits.iter().reduce(|best, next| if rank(next) > rank(best) { next } else { best })?;
