@@ -1,7 +1,7 @@
 //! Store overload: load is shed from the flow that causes it, with a clear reason, and counted. Floods from denied callers never reach
 //! the store.
 
-use std::{ops::Range, time::Instant};
+use std::ops::Range;
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use tidegate_tests::{
     SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient, redis_server::RedisServer,
     site::Site,
 };
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -106,20 +106,28 @@ async fn denies_over_limit_callers_from_memory_until_refund() {
     let sibling = region.node("eu-1");
     let calls =
         async || node.metric(r#"rate_limit_store_seconds_count{op="check"}"#).await.unwrap();
-    let before = calls().await;
-    let started = Instant::now();
     let mut denied = 0;
     for _ in 0..3 {
         denied += count(&node.batch(&batch_of(1_000, 10)).await.json(), &"limit".into());
     }
-    let calls = calls().await - before;
-    // A cached denial lasts half a second. From then on, each of the ten callers may cost five calls a second.
-    let renewals = 50.0 * (started.elapsed().as_secs_f64() - 0.5).max(0.0);
-    assert!(denied == 2_990 && calls < 150.0 + renewals, "{denied} denials in {calls} calls");
     let counted = node.metric(r#"rate_limit_exceeded_total{policy="closed",limit="quota"}"#).await;
-    assert_eq!(counted, Ok(2_990.0));
+    assert_eq!((denied, counted), (2_990, Ok(2_990.0)));
+
+    // A cached denial lasts half a second, which a large batch outlasts on a busy machine.
+    eventually(SOON, "a batch needs no call", async || {
+        let before = calls().await;
+        let denied = count(&node.batch(&batch_of(100, 10)).await.json(), &"limit".into());
+        let calls = calls().await - before;
+        ensure(denied == 100 && calls == 0.0, || format!("{denied} denials in {calls} calls"))
+    })
+    .await;
 
     let caller = [("api_key", "b0"), ("route", "/closed")];
+    let (before, started) = (calls().await, Instant::now());
+    assert_eq!(node.spend(&caller, 100).await, 0);
+    let (calls, seconds) = (calls().await - before, started.elapsed().as_secs_f64());
+    assert!(calls <= 3.0 + 5.0 * seconds, "{calls} calls in {seconds} s");
+
     let refund = async |through: &NodeClient| {
         let window_id = node.check_raw(&caller, 1).await.json()["limits"][0]["window_id"].take();
         let attributes = json!({ "api_key": "b0", "route": "/closed" });
