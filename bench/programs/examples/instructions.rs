@@ -155,7 +155,7 @@ fn api() -> Result<Api<Limiter>, Failed> {
         limiter: Arc::new(limiter),
         region,
         gateway: Gateway::new(IdentityConfig::default(), None, metrics, clock),
-        customers: tidegate_node::customers::Customers::default(),
+        customers: Default::default(),
         unix_now: Arc::new(clock::unix_time),
         is_ready: None,
         tracer: None,

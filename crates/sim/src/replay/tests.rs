@@ -14,7 +14,7 @@ fn replay_text(
     let [log_file, csv] = ["access.log", "customers.csv"].map(|name| home.path().join(name));
     fs::write(&log_file, log).unwrap();
     fs::write(&csv, customers).unwrap();
-    options.customers = Some(csv).filter(|_| !customers.is_empty());
+    options.customers = (!customers.is_empty()).then_some(csv);
     options.top = 10;
     replay(&PolicySet::parse(policies).unwrap(), &[log_file], &options, |_| ())
 }

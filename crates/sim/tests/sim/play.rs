@@ -35,21 +35,25 @@ fn played(policies: &str, policy: &str, demand: f64, actions: &[Value]) -> Value
         "policies": policies, "policy": policy, "demand": demand, "roams": true, "failure_mode": "open",
         "round_trip_ms": 100, "nodes": 2, "seed": 1, "actions": actions,
     });
-    compare(&serde_json::from_value(setup).unwrap()).unwrap()
+    compare(&serde_json::from_value(setup).expect("a valid setup")).expect("it runs")
 }
 
 fn figures(result: &Value, measure: &str) -> Vec<String> {
-    let outcomes = result["outcomes"].as_array().unwrap().iter();
-    outcomes.map(|outcome| outcome[measure]["text"].as_str().unwrap().into()).collect()
+    let outcomes = result["outcomes"].as_array().expect("a list").iter();
+    outcomes.map(|outcome| outcome[measure]["text"].as_str().expect("a figure").into()).collect()
 }
 
 /// The row of a limit that `run` prints for the first scenario that the page offers.
 fn row_of_run(result: &Value, limit: &str) -> Vec<String> {
-    let scenario =
-        Scenario::parse(result["runs"][0]["scenario"].as_str().unwrap(), "s", Path::new(""))
-            .unwrap();
-    let text = Page::of_run(&tidegate_sim::run(&scenario, scenario.seed).unwrap(), "").to_string();
-    let row = text.lines().find(|line| line.starts_with(&format!("| {limit} "))).unwrap();
+    let scenario = Scenario::parse(
+        result["runs"][0]["scenario"].as_str().expect("a scenario"),
+        "s",
+        Path::new(""),
+    )
+    .expect("it is valid");
+    let text = Page::of_run(&tidegate_sim::run(&scenario, scenario.seed).expect("it runs"), "")
+        .to_string();
+    let row = text.lines().find(|line| line.starts_with(&format!("| {limit} "))).expect("a row");
     row.split('|').skip(3).take(2).map(|cell| cell.trim().into()).collect()
 }
 
