@@ -440,3 +440,25 @@ fn exec_child_dies_when_parent_is_killed() {
     // The child holds the pipe's write end, so EOF means it has died.
     assert_eq!(stdout.read_to_string(&mut line).expect("reads"), 0);
 }
+
+#[test]
+fn a_forgotten_customer_directory_is_refused_however_the_configuration_is_named() {
+    let home = tempfile::tempdir().expect("a directory");
+    fs::create_dir(home.path().join("limits.state")).expect("creates");
+    for (name, text) in [
+        ("limits.state/customers.copy", ""),
+        ("limits.toml", "policy = []"),
+        ("node.toml", "policies = 'limits.toml'"),
+    ] {
+        fs::write(home.path().join(name), text).expect("writes");
+    }
+
+    for config in [Path::new("node.toml"), Path::new("./node.toml"), &home.path().join("node.toml")]
+    {
+        let mut command = tidegate();
+        command.current_dir(&home).env_remove("STATE_DIRECTORY");
+        let output = command.args(["serve", "--check", "--config"]).arg(config).output();
+        let printed = output.expect("the executable starts").stdout;
+        assert!(String::from_utf8_lossy(&printed).contains("customers.source"), "{config:?}");
+    }
+}

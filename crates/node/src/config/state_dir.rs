@@ -32,7 +32,7 @@ pub(super) fn default_for(file: &Path, from_systemd: Option<OsString>) -> Option
 pub(super) fn default_with(file: &Path, policies: Option<&Path>) -> Option<PathBuf> {
     let own = default_for(file, env::var_os("STATE_DIRECTORY"));
     let earlier =
-        policies.map(|policies| directory_of(file).join(policies).with_extension("state"));
+        policies.map(|policies| file.with_file_name("").join(policies).with_extension("state"));
     let is_new =
         env::var_os("STATE_DIRECTORY").is_none() && own.as_ref().is_none_or(|it| !it.exists());
     earlier.filter(|directory| is_new && directory.is_dir()).or(own)
