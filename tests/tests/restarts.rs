@@ -285,8 +285,13 @@ async fn a_lost_host_delays_the_bill_but_needs_no_operator() {
     region.cluster.process("eu-1").wait_for_log("disconnected").await;
     region.expect_bill("eu-1", &[("acme", 100, false)]).await;
 
-    let list = command(region.cluster.node("eu-1"), "incident list").await;
-    assert!(String::from_utf8_lossy(&list.stdout).contains("eu/eu-0 has been silent"), "{list:?}");
+    // Its missing report delays the bill at once, but only a later update of the journal calls it silent.
+    eventually(SOON, "the list names the node", async || {
+        let list = command(region.cluster.node("eu-1"), "incident list").await;
+        let text = String::from_utf8_lossy(&list.stdout);
+        ensure(text.contains("eu/eu-0 has been silent"), || format!("{list:?}"))
+    })
+    .await;
     region.pass(1_800).await;
     region.expect("eu-1", "previous", &[("acme", 100, true)]).await;
     assert!(!region.is_incomplete("eu-1").await);
