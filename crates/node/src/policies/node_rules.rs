@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use tidegate_core::policy::PolicySet;
+use tidegate_limiter::config::{StateDir, StoreBackend};
 use tracing::warn;
 
 use super::LoadError;
@@ -38,6 +39,18 @@ pub(crate) fn adapt(
             policy.name,
         ));
     }
+    let is_on_redis = matches!(config.limiter.store, StoreBackend::Redis(_));
+    if let Some((policy, limit)) = policies.billed_limits().next()
+        && is_on_redis
+        && config.limiter.state_dir == StateDir::Unset
+    {
+        rejections.push(format!(
+            "{source}: policy \"{}\", limit \"{}\": is billed, but the node has no place for the usage that it admits \
+             while Redis is down: set `state_dir` to a writable directory that outlasts the node, or write \
+             state_dir = false to lose that usage if the node ends before Redis or a peer has it",
+            policy.name, limit.name,
+        ));
+    }
     if let Some(((policy, limit), (setting, address))) =
         policies.billed_limits().next().zip(config.listen.unguarded())
     {
@@ -57,4 +70,36 @@ pub(crate) fn adapt(
         warn!("{source}: {warning}");
     }
     Ok(policies)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use crate::{config::NodeConfig, server::check_files};
+
+    #[test]
+    fn billed_limits_on_redis_need_a_state_directory() {
+        let home = tempfile::tempdir().unwrap();
+        fs::write(home.path().join("secret"), "a".repeat(64)).unwrap();
+        let problems = |setting: &str, billed: bool| {
+            let policies = format!(
+                "[[policy]]\nname = 'api'\nkey = ['customer']\nlabels = ['customer']\n\
+                 limit = [{{ name = 'daily', quota = 9, window = 'day', billed = {billed} }}]"
+            );
+            fs::write(home.path().join("policies.toml"), policies).unwrap();
+            let text = format!(
+                "{setting}\npolicies = 'policies.toml'\nstore.url = 'redis://127.0.0.1:1'\n\
+                 cluster = {{ secret_file = 'secret', listen = '127.0.0.1:1' }}"
+            );
+            check_files(&NodeConfig::parse(&text, home.path()).unwrap()).concat()
+        };
+
+        assert!(problems("", true).contains("set `state_dir`"), "{}", problems("", true));
+        for (setting, billed) in
+            [("", false), ("state_dir = false", true), ("state_dir = 'new'", true)]
+        {
+            assert_eq!(problems(setting, billed), "", "{setting}");
+        }
+    }
 }

@@ -56,8 +56,12 @@ pub(super) fn settings(
             fs::create_dir_all(directory_of(&path)).and_then(|()| fs::write(&path, bytes));
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
-    // A node would detect its own address. Variables stay as text.
-    let node = tables::apply(toml! { cluster.advertise = "127.0.0.1:1" }, node);
+    // A node would detect its own address, and get a state directory from systemd. Variables stay as text.
+    let of_host = toml! {
+        state_dir = "state"
+        cluster.advertise = "127.0.0.1:1"
+    };
+    let node = tables::apply(of_host, node);
     let text = toml::to_string(&node)?.replace("$${", "${").replace("${", "$${");
     let lines = tables::lines(&text);
 
