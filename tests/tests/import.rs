@@ -374,3 +374,33 @@ async fn restores_a_lost_store_only_under_the_same_secret() {
     assert_eq!(served.node.usages(&caller).await.unwrap()[0]["used"], 70);
     served.stop().await;
 }
+
+#[tokio::test]
+async fn overrides_with_known_values_move_to_a_new_hash_key() {
+    let site = Site::new(POLICIES);
+    let spec = site.spec("eu", "eu-0");
+    site.write("other-secret", &"f".repeat(64));
+    let redis = RedisServer::start().await.unwrap();
+    let store = store_with_long_timeout(&redis.url());
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
+    for value in ["api_key=leaked", "customer=unpaid", "ip=192.0.2.0/24"] {
+        run(&served.node, &format!("override set {value} --block"), 0).await;
+    }
+    site.write("overrides.json", &run(&served.node, "override list --json", 0).await);
+    served.stop().await;
+
+    fs::remove_file(site.home().join("eu-eu-0.state/store.billed")).unwrap();
+    let moved = site.config_alone(&spec, &format!("{store}\nnamespace = 'new'"));
+    let rekeyed = moved.replace("\"secret\"", "\"other-secret\"");
+    let served = site.serve_ready(&spec, &rekeyed).await;
+    let restore = format!("override restore {}", site.home().join("overrides.json").display());
+    let output = run(&served.node, &restore, 2).await;
+    assert!(output.contains("another secret") && output.contains("2 restored"), "{output}");
+    for (customer, ip, allowed) in
+        [("unpaid", "::1", false), ("acme", "192.0.2.7", false), ("acme", "::1", true)]
+    {
+        let caller = [("customer", customer), ("ip", ip), ("since", "2026-03-17")];
+        assert_eq!(served.node.check(&caller, 1).await.allowed, allowed, "{caller:?}");
+    }
+    served.stop().await;
+}

@@ -191,9 +191,13 @@ async fn restore(node: &AnyNode, file: &Path) -> Result<(), CliError> {
     let largest = overrides.iter().map(|one| json!({"overrides": [one]}).to_string().len()).max();
     let batch_size = (MAX_RESTORE_BYTES / largest.unwrap_or(1)).max(1);
 
+    // A new hash key refuses those without a value, which must not keep out the others.
+    let (shown, hashed): (Vec<_>, Vec<_>) =
+        overrides.iter().partition(|listed| listed.entry.value.is_some());
+
     let mut restored = 0;
     let mut missing = BTreeSet::new();
-    for batch in overrides.chunks(batch_size) {
+    for batch in shown.chunks(batch_size).chain(hashed.chunks(batch_size)) {
         let change = post(node, "/v1/overrides/restore", json!({"overrides": batch})).await;
         let change = change.map_err(|error| {
             error.reworded(|text| format!("{text} ({restored} restored so far)"))

@@ -187,7 +187,7 @@ fn require_one_kind(overrides: &[Override]) -> Result<(), HttpProblem> {
     request_body(content = OverrideList, example = json!({"overrides": []})),
     responses(
         (status = 200, description = "The overrides that were restored.", body = OverrideChange),
-        (status = 400, description = "The backup is invalid, or was made with another secret."),
+        (status = 400, description = "The backup is invalid, or has a value that only another hash key can match."),
         (status = 409, description = "There are too many overrides."),
         (status = 503, description = "The local store is unavailable."),
     ),

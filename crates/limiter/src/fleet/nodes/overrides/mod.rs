@@ -290,6 +290,9 @@ impl Overrides {
         write: OverrideWrite,
         mut overrides: Vec<Override>,
     ) -> Result<OverrideChange, OverrideWriteError> {
+        if write == OverrideWrite::Restore {
+            overrides.iter_mut().for_each(|entry| self.rehash(entry));
+        }
         if write != OverrideWrite::Remove {
             overrides.iter().try_for_each(|entry| self.check_storable(write, entry))?;
         }
@@ -310,6 +313,15 @@ impl Overrides {
         self.sync(&[]).await.map_err(OverrideWriteError::Unconfirmed)?;
         let missing_regions = Box::pin(self.push(entries)).await;
         Ok(OverrideChange { overrides: self.with_status(overrides), missing_regions, warnings })
+    }
+
+    /// Moves an override from a backup to this cluster's hash key, if the backup shows its value.
+    fn rehash(&self, entry: &mut Override) {
+        let secret_id = self.override_secret_id();
+        if let Some(value) = entry.value.as_deref().filter(|_| entry.secret_id != secret_id) {
+            entry.hash = self.override_hash(&entry.attribute, value);
+            entry.secret_id = secret_id;
+        }
     }
 
     /// Returns the entries that were written, and keeps only their overrides.
