@@ -348,7 +348,7 @@ fn print_denials(history: &Value) {
         output::line(&output::table(&header, 1..2, rows));
     }
     if history["incomplete"] == true {
-        output::line("Some denials may be missing, because of an outage or a flood.");
+        output::line("Some denials may be missing, because of a restart, an outage or a flood.");
     }
 }
 
