@@ -4,7 +4,7 @@ local nodes = require("kong.plugins.tidegate.nodes")
 local request = require("kong.plugins.tidegate.request")
 
 -- Runs after the authentication plugins, and before request-transformer.
-local Tidegate = { PRIORITY = 900, VERSION = "0.6.0" }
+local Tidegate = { PRIORITY = 900, VERSION = "0.7.0" }
 
 local STORE_FAILURES = { store_unavailable = true, store_recovering = true, overload = true }
 -- INVALID_ARGUMENT, UNAUTHENTICATED, RESOURCE_EXHAUSTED and UNAVAILABLE.

@@ -1,10 +1,10 @@
 rockspec_format = "3.0"
 package = "kong-plugin-tidegate"
-version = "0.6.0-1"
+version = "0.7.0-1"
 
 source = {
     url = "git+https://tidegate.invalid/tidegate",
-    tag = "v0.6.0",
+    tag = "v0.7.0",
     dir = "tidegate/clients/kong",
 }
 
