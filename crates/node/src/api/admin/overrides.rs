@@ -198,7 +198,8 @@ pub(super) async fn restore_overrides(
     JsonBody(backup): JsonBody<OverrideList, MAX_RESTORE_BYTES>,
 ) -> Result<Response, HttpProblem> {
     fleet.overrides.refresh().await.map_err(to_problem)?;
-    let overrides = backup.overrides.into_iter().map(|listed| listed.entry).collect();
+    let overrides =
+        backup.overrides.into_iter().map(|listed| fleet.overrides.rehash(listed.entry)).collect();
     apply(&fleet, &actor, OverrideWrite::Restore, overrides).await
 }
 

@@ -290,9 +290,6 @@ impl Overrides {
         write: OverrideWrite,
         mut overrides: Vec<Override>,
     ) -> Result<OverrideChange, OverrideWriteError> {
-        if write == OverrideWrite::Restore {
-            overrides.iter_mut().for_each(|entry| self.rehash(entry));
-        }
         if write != OverrideWrite::Remove {
             overrides.iter().try_for_each(|entry| self.check_storable(write, entry))?;
         }
@@ -316,12 +313,13 @@ impl Overrides {
     }
 
     /// Moves an override from a backup to this cluster's hash key, if the backup shows its value.
-    fn rehash(&self, entry: &mut Override) {
+    pub fn rehash(&self, mut entry: Override) -> Override {
         let secret_id = self.override_secret_id();
         if let Some(value) = entry.value.as_deref().filter(|_| entry.secret_id != secret_id) {
             entry.hash = self.override_hash(&entry.attribute, value);
             entry.secret_id = secret_id;
         }
+        entry
     }
 
     /// Returns the entries that were written, and keeps only their overrides.
