@@ -23,6 +23,10 @@ const JWT_ALGORITHMS: [&str; 13] = [
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(title = "Settings of a Tidegate node")]
+#[schemars(extend(
+    "if" = { "required": ["cluster"], "properties": { "cluster": { "required": ["seeds"], "properties": { "seeds": { "minItems": 1 } } } } },
+    "then" = { "required": ["region"] },
+))]
 pub(super) struct ConfigFile {
     /// The node's region. Required with `[cluster]`, unless the node is on Redis and names no seeds or other regions.
     #[schemars(with = "Option<syntax::Name>", extend("default" = "local"))]
@@ -40,7 +44,8 @@ pub(super) struct ConfigFile {
     pub(super) customers: Option<Spanned<CustomersTable>>,
     /// The directory for the memory store's snapshot, usage that Redis has not taken yet, and the last good policies.
     /// Each node needs its own. Defaults to `$STATE_DIRECTORY`, or else to `NAME.state` beside `NAME.toml` if that can
-    /// be created. A directory that `serve --policies` has left beside the policy file is continued instead. With `false`, the node keeps nothing across a restart.
+    /// be created. Instead of a new `NAME.state`, the node continues a directory that `serve --policies` has left beside
+    /// the policy file. With `false`, the node keeps nothing across a restart.
     #[schemars(with = "Option<StateDirSetting>")]
     pub(super) state_dir: Option<Spanned<StateDirSetting>>,
     /// Listener addresses, TLS and authentication.
