@@ -218,9 +218,43 @@ async fn a_snapshot_moves_under_the_hash_key_that_its_node_has_generated() {
     host.assert_refuses(&config, "hash_key_file = ").await;
 
     fs::copy(host.state_file("hash-key"), host.site.home().join("hash-key")).unwrap();
-    let served = host.start(&format!("{config}hash_key_file = \"hash-key\"\n")).await;
+    let config = format!("{config}hash_key_file = \"hash-key\"\n");
+    host.assert_refuses(&config.replace("region = \"eu\"", "region = \"us\""), "write region = ")
+        .await;
+    let served = host.start(&config).await;
     host.wait_for_move().await;
     assert_eq!(served.node.used(&ACME).await, Ok(900));
+    wait_for_bill(&served.node, "", 900).await;
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_state_directory_does_not_leave_a_lone_nodes_usage_behind() {
+    let host = Host::new();
+    let alone = host.without_secret();
+    host.start_with_usage(&alone).await.stop().await;
+    let path = |name: &str| host.site.home().join(name);
+
+    // The file after which the directory is named has been renamed.
+    fs::rename(path("eu-eu-0.state"), path("old.state")).unwrap();
+    host.assert_refuses(&alone, "old.state would stay behind").await;
+
+    // The file has been copied, and so has the hash key.
+    let redis = RedisServer::start().await.unwrap();
+    let on_redis = format!("{}hash_key_file = \"hash-key\"\n", host.on_redis(&redis));
+    fs::write(path("old.toml"), "").unwrap();
+    fs::copy(path("old.state/hash-key"), path("hash-key")).unwrap();
+    host.assert_refuses(&on_redis, "old.state would stay behind").await;
+
+    // Another node may run beside it.
+    host.start(&format!("state_dir = 'other'\n{alone}")).await.stop().await;
+
+    // The node has run with `--policies`, and now gets another directory.
+    fs::rename(path("old.state"), path("policies.state")).unwrap();
+    let moved = format!("state_dir = 'var'\n{alone}");
+    host.assert_refuses(&moved, "policies.state would stay behind").await;
+    fs::rename(path("policies.state"), path("var")).unwrap();
+    let served = host.start(&moved).await;
     wait_for_bill(&served.node, "", 900).await;
     served.stop().await;
 }

@@ -80,6 +80,7 @@ pub mod internal {
         network::ClusterNetwork,
         resume::check_state_directory,
         service::{CanaryCounts, DescriptorRequest, LimiterSettings},
+        store_change::usage_left_behind,
     };
 }
 

@@ -2,7 +2,10 @@
 //!
 //! The memory store's snapshot moves into Redis. Any other change is refused if it would leave billed usage behind.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use tidegate_core::{ids::Secret, policy::PolicySet, time::ClusterTime};
 use tidegate_store::{
@@ -115,11 +118,18 @@ fn inspect(
 
     let found = snapshot::inspect(&path, &config.store_claim(), max_records, clock);
     let key_file = directory.join(HASH_KEY_FILE);
-    let lacks_own_key = ClusterSecret::read(&key_file)
-        .is_ok_and(|own| config.cluster.as_ref().is_some_and(|it| it.keys.hash_key != own.key));
+    let has_own_key = has_generated_key_of(directory, config);
+    let other_region = bound_to.split(' ').nth(1).filter(|it| *it != config.id.region.as_str());
     match found.map_err(LimiterError::of_file("state_dir", &path))? {
-        LoadedSnapshot::Rejected { .. } if is_billed && lacks_own_key => {
+        LoadedSnapshot::Rejected { .. } if is_billed && has_own_key == Some(false) => {
             Err(failed(directory, hash_key_refusal(&key_file)))
+        }
+        LoadedSnapshot::Rejected { .. }
+            if is_billed
+                && has_own_key == Some(true)
+                && let Some(region) = other_region =>
+        {
+            Err(failed(directory, region_refusal(region)))
         }
         LoadedSnapshot::Rejected { reason } if is_billed => {
             Err(failed(directory, snapshot_refusal(&reason)))
@@ -130,6 +140,40 @@ fn inspect(
         }
         found => Ok(found),
     }
+}
+
+/// Whether `config` has the hash key that a node without a cluster has generated in `directory`, if there are both.
+fn has_generated_key_of(directory: &Path, config: &LimiterConfig) -> Option<bool> {
+    let generated = ClusterSecret::read(&directory.join(HASH_KEY_FILE)).ok()?;
+    Some(config.cluster.as_ref()?.keys.hash_key == generated.key)
+}
+
+/// Explains that a node's first start would leave behind what it has kept as a lone node, beside its policy file. That
+/// directory is named after a file, so renaming the file or moving to systemd would start every bill from zero.
+pub fn usage_left_behind(config: &LimiterConfig, policy_file: &Path) -> Option<String> {
+    let own = config.state_dir.path().filter(|it| !it.join(STORE_FILE).exists())?;
+    let folder = fs::read_dir(files::directory_of(policy_file)).ok()?;
+    let (directories, others): (Vec<_>, Vec<_>) = folder
+        .flatten()
+        .map(|entry| entry.path())
+        .partition(|path| path.extension().is_some_and(|it| it == "state"));
+
+    // Any other directory may belong to a node that is only stopped.
+    let is_of_this_node = |directory: &Path| {
+        directory.file_stem() == policy_file.file_stem()
+            || others.iter().all(|file| file.file_stem() != directory.file_stem())
+            || has_generated_key_of(directory, config) == Some(true)
+    };
+    let is_of_lone_node = |directory: &Path| {
+        [SNAPSHOT_FILE, HASH_KEY_FILE].iter().all(|it| directory.join(it).exists())
+    };
+    let earlier = directories.iter().find(|it| is_of_lone_node(it) && is_of_this_node(it))?;
+    Some(format!(
+        "its usage in {} would stay behind: to continue it, move that directory's files to {}. To start from zero, move \
+         the directory to another folder",
+        earlier.display(),
+        own.display()
+    ))
 }
 
 fn billed_usage_refusal(bound_to: &str, wanted: &str) -> String {
@@ -149,6 +193,14 @@ fn hash_key_refusal(key_file: &Path) -> String {
          configuration file, and write hash_key_file = \"{HASH_KEY_FILE}\" under [cluster]. To start from zero instead, \
          move {SNAPSHOT_FILE} away",
         key_file.display()
+    )
+}
+
+fn region_refusal(region: &str) -> String {
+    format!(
+        "its usage moves into Redis only within its region: write region = \"{}\". To start from zero instead, move \
+         {SNAPSHOT_FILE} away",
+        region.escape_debug()
     )
 }
 

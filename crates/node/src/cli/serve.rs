@@ -1,6 +1,6 @@
 //! `tidegate serve` and `tidegate webhook`. A start that is refused names everything that it lacks.
 
-use std::path::PathBuf;
+use std::{fs, path::PathBuf};
 
 use clap::Args;
 use tidegate_node::{
@@ -98,14 +98,6 @@ impl Serve {
             }));
         }
         config.forgotten_customers().map_or(Ok(()), |refusal| Err(CliError::usage(refusal)))?;
-        if let Some(file) = &self.config
-            && let Err(error) = config.link_state_dir(file)
-        {
-            warn!(
-                "set `state_dir`, because its default cannot be linked to the directory in use: {error}"
-            );
-        }
-
         let options = Options {
             enable_faults: self.enable_faults,
             wan: self.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?,
@@ -113,7 +105,18 @@ impl Serve {
             #[cfg(feature = "envoy")]
             ratelimit: None,
         };
-        run_node(config, options)
+
+        let linked = self.config.as_deref().map_or(Ok(None), |file| config.link_state_dir(file));
+        let link = linked.unwrap_or_else(|error| {
+            warn!("set `state_dir`, because its default cannot be linked to the directory in use: {error}");
+            None
+        });
+        run_node(config, options).inspect_err(|_| {
+            // The directory may belong to another node, whose lock has refused this one.
+            if let Some(link) = link {
+                let _ = fs::remove_file(link);
+            }
+        })
     }
 
     /// Adds the refusals that would follow once the `first` is fixed.

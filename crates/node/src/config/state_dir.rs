@@ -10,7 +10,10 @@ use std::{
 
 use rustix::fs::{Access, access};
 use tidegate_customers::cache;
-use tidegate_limiter::config::{LimiterConfig, StateDir, StoreBackend};
+use tidegate_limiter::{
+    config::{LimiterConfig, StateDir, StoreBackend},
+    internal::usage_left_behind,
+};
 use tidegate_system::files::directory_of;
 
 use super::{NodeConfig, SourceAddress};
@@ -39,26 +42,43 @@ pub(super) fn default_with(file: &Path, policies: Option<&Path>) -> Option<PathB
 }
 
 impl NodeConfig {
+    fn policy_file(&self) -> Option<&Path> {
+        let SourceAddress::File(file) = &self.policies.as_ref()?.source else { return None };
+        Some(file)
+    }
+
+    /// Explains how the choice of the state directory would lose billed usage, and how to fix that.
+    pub(crate) fn risk_to_bills(&self) -> Option<String> {
+        let LimiterConfig { store, state_dir, .. } = &self.limiter;
+        if matches!(store, StoreBackend::Redis(_)) && *state_dir == StateDir::Unset {
+            let reason = "the node has no place for the usage that it admits while Redis is down: set `state_dir` to a \
+                          writable directory that outlasts the node, or write state_dir = false to lose that usage if \
+                          the node ends before Redis or a peer has it";
+            return Some(reason.to_owned());
+        }
+        usage_left_behind(&self.limiter, self.policy_file()?)
+    }
+
     /// The state directory, if it is the one that `serve --policies` uses for this node's policy file.
     fn state_of_policies(&self) -> Option<&Path> {
-        let SourceAddress::File(file) = &self.policies.as_ref()?.source else { return None };
+        let file = self.policy_file()?;
         self.limiter.state_dir.path().filter(|path| *path == file.with_extension("state"))
     }
 
     /// Links the default state directory of the configuration `file` to the one that it continues, if any. Otherwise
-    /// the usage would be left behind as soon as the policies move.
+    /// the usage would be left behind as soon as the policies move. Returns the new link.
     ///
     /// # Errors
     ///
     /// Fails if the link cannot be made.
-    pub fn link_state_dir(&self, file: &Path) -> io::Result<()> {
+    pub fn link_state_dir(&self, file: &Path) -> io::Result<Option<PathBuf>> {
         let own = file.with_extension("state");
         let Some(continued) = self.state_of_policies().filter(|it| it.is_dir() && !own.exists())
         else {
-            return Ok(());
+            return Ok(None);
         };
         let target = continued.strip_prefix(directory_of(file)).unwrap_or(continued);
-        symlink(target, own)
+        symlink(target, &own).map(|()| Some(own))
     }
 
     /// Explains that the node had a customer directory under `serve --policies`, if it has none now. No request would find

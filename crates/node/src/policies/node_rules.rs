@@ -3,7 +3,6 @@
 use std::fmt::Display;
 
 use tidegate_core::policy::PolicySet;
-use tidegate_limiter::config::{StateDir, StoreBackend};
 use tracing::warn;
 
 use super::LoadError;
@@ -39,15 +38,11 @@ pub(crate) fn adapt(
             policy.name,
         ));
     }
-    let is_on_redis = matches!(config.limiter.store, StoreBackend::Redis(_));
     if let Some((policy, limit)) = policies.billed_limits().next()
-        && is_on_redis
-        && config.limiter.state_dir == StateDir::Unset
+        && let Some(reason) = config.risk_to_bills()
     {
         rejections.push(format!(
-            "{source}: policy \"{}\", limit \"{}\": is billed, but the node has no place for the usage that it admits \
-             while Redis is down: set `state_dir` to a writable directory that outlasts the node, or write \
-             state_dir = false to lose that usage if the node ends before Redis or a peer has it",
+            "{source}: policy \"{}\", limit \"{}\": is billed, but {reason}",
             policy.name, limit.name,
         ));
     }

@@ -7,7 +7,7 @@ use tidegate_core::policy::PolicySet;
 use tidegate_customers::cache;
 use tidegate_limiter::{
     LimiterError,
-    config::{CertificateFiles, StoreBackend},
+    config::{CertificateFiles, StateDir, StoreBackend},
     internal::{check_state_directory, require_durable_store},
 };
 use tidegate_listener::ListenAddress;
@@ -77,10 +77,11 @@ pub async fn check_durability(config: &NodeConfig) -> Option<String> {
     matches!(refusal, LimiterError::VolatileStore { .. }).then(|| refusal.to_string())
 }
 
-/// The policies, even if they are refused because the node lacks a check token.
+/// The policies, even if they are refused because the node lacks a check token, or the right state directory.
 fn unguarded_policies(config: &NodeConfig) -> Option<Arc<PolicySet>> {
     let mut trusting = config.clone();
     trusting.listen.trusted_network = true;
+    trusting.limiter.state_dir = StateDir::Disabled;
     policies::check(&trusting).ok()?
 }
 
