@@ -19,7 +19,7 @@ SHIPPED_FILE = re.compile(r"\.\./deploy/gateways/([\w.-]+)\)")
 # The recipes list their second node in a comment.
 SECOND_NODE = re.compile(r"^(\s*)# (?=.*\b8081\b)", re.MULTILINE)
 NGINX_COMMAND = ["nginx", "-p", ".", "-c", "main.conf", "-e", "stderr"]
-NGINX_MAIN = """daemon off; master_process off; pid nginx.pid; events {} http {
+NGINX_MAIN = """daemon off; master_process off; pid nginx.pid; events {} http { access_log off;
 client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
 include tidegate-*http.conf; include tidegate.conf; }"""
 
