@@ -9,7 +9,9 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -321,6 +323,38 @@ def write_outage(deployment: Deployment) -> None:
     (deployment.folder / "customers.csv").unlink()
 
 
+def write_days(deployment: Deployment, tier: str, units: int) -> None:
+    """Adds a day to acme's bill of February."""
+    for node in deployment.nodes.values():
+        spend(node, {"customer": "acme", "tier": tier}, units)
+
+
+def write_reset(deployment: Deployment) -> None:
+    """Resets usage that an export has, and leaves a block and an idempotency key."""
+    for name, node in deployment.nodes.items():
+        globex = {"customer": "globex", "tier": "pro"}
+        spend(node, globex, 500)
+        node.cli("export", "--policy", "plan", "--out", f"{name}-export.jsonl")
+        node.admin("/v1/reset", {"attributes": globex, "policy": "plan", "limit": "monthly"})
+        spend(node, globex, 300)
+
+        spend(node, {"customer": "retried", "tier": "pro"}, 4, key="order-1")
+        node.cli("override", "set", "customer=unpaid", "--block")
+
+
+def write_invoices(folder: Path) -> None:
+    steps: list[tuple[datetime, Callable[[Deployment], None]]] = [
+        (FEBRUARY - timedelta(days=1), partial(write_days, tier="basic", units=1200)),
+        (FEBRUARY, partial(write_days, tier="pro", units=700)),
+        (MARCH, write_reset),
+    ]
+    for start, write in steps:
+        with Deployment(folder, start) as deployment:
+            deployment.start("eu", "solo")
+            write(deployment)
+            stop_and_save(deployment, ["eu"])
+
+
 def write_setup_folder(folder: Path) -> None:
     # `setup` keeps the secrets that it finds, so no random ones are committed.
     (folder / "setup").mkdir()
@@ -367,6 +401,7 @@ def main() -> None:
         for start, write_region in ((FEBRUARY, write_loss), (MARCH, write_outage)):
             with Deployment(folder / "outage", start) as deployment:
                 write_region(deployment)
+        write_invoices(folder / "invoices")
         write_setup_folder(folder)
 
         for setting in filter(Path.is_file, settings.rglob("*")):

@@ -55,5 +55,7 @@ def test_a_known_loss_still_fails_the_export_of_its_month(region):
 def test_a_billed_count_is_known_without_its_policy(region):
     policies = region.folder / "policies.toml"
     policies.write_text(policies.read_text().replace('name = "plan"', 'name = "renamed"'))
+    # From 0.7 on, the node would go back to these.
+    (region.folder / "eu.state/policies.json").unlink(missing_ok=True)
     region.start("eu")
     region.wait_until("the count is orphaned", lambda: "orphaned_usage" in problems(region.nodes["eu"]))

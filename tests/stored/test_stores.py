@@ -162,7 +162,7 @@ def test_every_algorithm_keeps_its_usage(cluster, name):
 
 @pytest.mark.parametrize("region", REDIS_REGIONS)
 def test_redis_keeps_idempotency_keys_and_denials(cluster, region):
-    """The snapshots of these releases have neither."""
+    """A snapshot has no denials, and no idempotency keys before 0.7."""
     node = cluster.nodes[region]
     assert node.check(attributes("regional", "retried"), 4, key="order-1")["allowed"]
     assert used(node, "regional", "retried")["fixed"] == 4
