@@ -68,6 +68,15 @@ async fn wait_for_refusals(node: &NodeClient, times: f64) {
     node.metric_reaches(REJECTIONS, before + times).await;
 }
 
+/// Waits until a node of `eu` has lost `us`. That region notices a second store up to a second after a sibling does.
+async fn wait_until_cut_off(node: &NodeClient) {
+    eventually(SOON, &format!("{} is cut off from us", node.name), async || {
+        let state = node.state_of("us").await?;
+        ensure(state != "connected", || state.to_string())
+    })
+    .await;
+}
+
 /// A cluster with 100 billed units, and a Redis with a backup of `eu`.
 async fn production_and_backup() -> (Cluster, RedisServer) {
     let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).start().await;
@@ -187,6 +196,7 @@ async fn a_sentinel_split_keeps_the_old_primary_live_and_heals_without_loss() {
     behind.command::<u64>(&["reset", "main"]).await.unwrap();
     follow(&ahead).await;
     assert_eq!(wait_for_problem(cluster.node("eu-1"), KEPT_OUT, true).await, 503);
+    wait_until_cut_off(cluster.node("eu-1")).await;
     wait_for_refusals(cluster.node("eu-1"), 4.0).await;
     assert!(cluster.node("eu-1").check(&ACME, 20).await.allowed);
     assert!(cluster.node("eu-0").check(&ACME, 3).await.allowed);
@@ -218,6 +228,7 @@ async fn a_rolling_change_of_namespace_loses_no_global_usage() {
 
     restart_on_another_store(&mut cluster, "eu-0").await;
     wait_for_problem(cluster.node("eu-0"), KEPT_OUT, true).await;
+    wait_until_cut_off(cluster.node("eu-0")).await;
     wait_for_refusals(cluster.node("eu-0"), 9.0).await;
     assert!(cluster.node("eu-0").check(&ACME, 20).await.allowed);
     assert!(cluster.node("eu-1").check(&ACME, 3).await.allowed);
