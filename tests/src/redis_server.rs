@@ -16,6 +16,20 @@ use tokio::time;
 
 use crate::{SOON, ensure, eventually, ports::RedisPort, programs};
 
+/// Opens a connection for a test's own commands.
+///
+/// # Errors
+///
+/// If the server cannot be reached.
+pub async fn connect(url: &str) -> redis::RedisResult<redis::aio::MultiplexedConnection> {
+    // The library waits half a second for a reply, and a second to connect. But `MIGRATE` may take five seconds, a
+    // Sentinel syncs its file to disk before it replies, and a test's task may block meanwhile to start a process.
+    let timeout = Some(Duration::from_secs(10));
+    let config =
+        AsyncConnectionConfig::new().set_response_timeout(timeout).set_connection_timeout(timeout);
+    redis::Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
+}
+
 /// A `redis-server` on a free loopback port, by default without persistence. It is killed when this is dropped.
 #[derive(Debug)]
 pub struct RedisServer {
@@ -208,13 +222,7 @@ impl RedisServer {
 
     /// A connection for the test's own commands.
     pub async fn connection(&self) -> redis::RedisResult<redis::aio::MultiplexedConnection> {
-        // The library waits half a second for a reply, and a second to connect. But `MIGRATE` may take five seconds, and
-        // a test's task may block meanwhile to start a process.
-        let timeout = Some(Duration::from_secs(10));
-        let config = AsyncConnectionConfig::new()
-            .set_response_timeout(timeout)
-            .set_connection_timeout(timeout);
-        redis::Client::open(self.url())?.get_multiplexed_async_connection_with_config(&config).await
+        connect(&self.url()).await
     }
 
     async fn wait_until_up(&mut self) -> io::Result<()> {

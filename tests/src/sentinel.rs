@@ -8,7 +8,7 @@ use std::{
 use redis::FromRedisValue;
 use tempfile::TempDir;
 
-use crate::{ports::RedisPort, programs};
+use crate::{ports::RedisPort, programs, redis_server};
 
 /// A `redis-server --sentinel` on loopback that monitors one primary. It is killed when this is dropped.
 #[derive(Debug)]
@@ -66,8 +66,8 @@ impl Sentinel {
     /// On a Sentinel or network error.
     pub async fn command<T: FromRedisValue>(&self, words: &[&str]) -> Result<T, String> {
         let text = |error: redis::RedisError| error.to_string();
-        let client = redis::Client::open(("127.0.0.1", self.port())).map_err(text)?;
-        let mut connection = client.get_multiplexed_async_connection().await.map_err(text)?;
+        let url = format!("redis://127.0.0.1:{}", self.port());
+        let mut connection = redis_server::connect(&url).await.map_err(text)?;
         let mut command = redis::cmd("SENTINEL");
         command.arg(words).query_async(&mut connection).await.map_err(text)
     }

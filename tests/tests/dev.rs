@@ -13,6 +13,7 @@ use tidegate_tests::{
     ensure, eventually,
     node::NodeClient,
     ports::Ports,
+    redis_server,
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
@@ -106,8 +107,7 @@ impl Dev {
 #[tokio::test]
 async fn shares_limit_across_regions_and_restarts_dead_processes() {
     let mut dev = Dev::start(&format!("{TWO_NODES_ON_REDIS} --wan typical --restart"), 4).await;
-    let redis = redis::Client::open(&*dev.nodes["eu-0"].store).unwrap();
-    let mut connection = redis.get_multiplexed_async_connection().await.unwrap();
+    let mut connection = redis_server::connect(&dev.nodes["eu-0"].store).await.unwrap();
     let info: redis::InfoDict = redis::cmd("INFO").query_async(&mut connection).await.unwrap();
     child::kill(info.get("process_id").unwrap());
     let before = dev.nodes["us-1"].clone();
